@@ -96,7 +96,7 @@ def is_conll(path: str, source: str, encoding: str) -> bool:
     if source not in ("jsonl", "csv", "text") or file.is_dir():
         return False
     with reading(file):
-        lines = islice(_numbered(file, encoding, lambda remark: None, None), _JUDGED_LINES)
+        lines = islice(_numbered(file, encoding), _JUDGED_LINES)
         return conll.looks_like_conll(lines, is_only_choice=source == "jsonl" and not _has_ending(file, source))
 
 
@@ -156,12 +156,12 @@ def blocks_of(
     """The same on every rank. Raises DataError.
 
     Plain text has the field "text": a line, or else a piece of a file, with the fields "begins" and "ends".
-    `encoding`, `legacy` and `legacy_files` are settings. `note` is told of each inferred encoding or quoting.
+    `encoding`, `legacy` and `legacy_files` are settings. `note` is told of each inferred quoting.
     `with_empty_rows`: those of a CSV file are records, except at its end, so that later ones keep their numbers.
     """
     for file in files:
         with reading(file):
-            numbered = _numbered(file, encoding, note, newline="" if source == "csv" else None)
+            numbered = _numbered(file, encoding, newline="" if source == "csv" else None)
             if source in ("text", "stdlib") and not by_line:
                 if not legacy:
                     numbered = ((number, part) for number, line in numbered for part in slices_of(line))
@@ -208,10 +208,10 @@ def reading(file: Place) -> Iterator[None]:
         raise DataError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from None
 
 
-def _numbered(file: Place, encoding: str, note: Callable[[str], None], newline: str | None) -> Lines:
+def _numbered(file: Place, encoding: str, newline: str | None = None) -> Lines:
     with file.open("rb") as raw:
         binary = next((unpack(raw) for magic, unpack in _UNPACK.items() if raw.peek().startswith(magic)), raw)
-        yield from enumerate(decode_lines(binary, encoding, lambda remark: note(f"{file}: {remark}"), newline), 1)
+        yield from enumerate(decode_lines(binary, encoding, newline), 1)
 
 
 def _lines(file: Place, numbered: Lines) -> Iterator[CorpusRecord]:
@@ -294,7 +294,7 @@ def _is_quoted(file: Place, encoding: str, note: Callable[[str], None]) -> bool:
 
     They belong to the texts if every line is a whole row, and some value begins with one that does not enclose it.
     """
-    lines = (line.rstrip("\n") for _, line in _numbered(file, encoding, lambda remark: None, None) if line.strip())
+    lines = (line.rstrip("\n") for _, line in _numbered(file, encoding) if line.strip())
     header = next(lines, "")
     if _delimiter(header) != "\t":
         return True

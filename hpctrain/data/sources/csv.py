@@ -69,7 +69,7 @@ class CsvFolder(Source):
         self.notes = (f"{root}: {len(paths):,} CSV files", *notes, *on_others)
 
     def _look_at_all(self, num_files: int) -> tuple[Indices, list[str]]:
-        """The bounds of the files' samples, and the notes of one file for each encoding and decimal mark."""
+        """The bounds of the files' samples, and the notes of one file for each decimal mark."""
         pattern, lengths, examples = self._pattern, [], {}
         for file in map(self._file, range(num_files)):
             if {*file.names} != {*pattern.names}:
@@ -78,8 +78,8 @@ class CsvFolder(Source):
                     f"{shown(pattern.names)}: all files of a folder need the same columns"
                 )
             lengths.append(len(file))
-            examples[file.encoding, file.number_format.decimal] = file.notes
-        examples[pattern.encoding, pattern.number_format.decimal] = pattern.notes
+            examples[file.number_format.decimal] = file.notes
+        examples[pattern.number_format.decimal] = pattern.notes
         return bounds_of(lengths), [note for notes in examples.values() for note in notes]
 
     def __len__(self) -> int:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 
-def parse_plain(text: bytes, width: int, types: Mapping[int, str], delimiter: str, encoding: str, **values: Any) -> Any:
+def parse_plain(text: bytes, width: int, types: Mapping[int, str], delimiter: str, **values: Any) -> Any:
     """A record batch with the columns of these places and types, named by their places. `values`: `ConvertOptions`.
 
     None if the records need a closer look, or if Arrow is not installed.
@@ -24,7 +24,7 @@ def parse_plain(text: bytes, width: int, types: Mapping[int, str], delimiter: st
     columns = {str(place): kind for place, kind in types.items()}
     try:
         copy = BufferOutputStream()  # a thread of Arrow frees it, which must not need Python while that exits
-        copy.write(text if text.isascii() else text.decode(encoding).encode())
+        copy.write(text)
         buffer = copy.getvalue()
         return csv.open_csv(  # unlike `read_csv`, it leaves the handlers of signals alone
             buffer,
@@ -32,5 +32,5 @@ def parse_plain(text: bytes, width: int, types: Mapping[int, str], delimiter: st
             csv.ParseOptions(delimiter=delimiter, newlines_in_values=b'"' in text),
             csv.ConvertOptions(column_types=columns, include_columns=[*columns], **values),
         ).read_next_batch()
-    except (ArrowException, UnicodeError, OverflowError, StopIteration):
+    except (ArrowException, OverflowError, StopIteration):
         return None

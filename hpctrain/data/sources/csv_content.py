@@ -1,14 +1,14 @@
-"""The bytes of a CSV file with line feeds, in an encoding that extends ASCII: most files are mapped as they are."""
+"""The bytes of a CSV file in UTF-8 and with line feeds: most files are mapped as they are."""
 
 from __future__ import annotations
 
 import codecs
+import re
 from dataclasses import dataclass
-from functools import partial
 
 import numpy as np
 
-from hpctrain.base.text import TextError, check_windows_1252, decode, marked_encoding
+from hpctrain.base.text import SET_ENCODING, TextError, codec_for, decode, not_text
 from hpctrain.data.sources.catalog import Catalog, note_progress
 from hpctrain.data.sources.csv_index import line_of
 from hpctrain.data.sources.encrypted import EncryptedPath
@@ -26,19 +26,19 @@ class Content:
 
     Attributes:
         text: (bytes,) uint8.
-        encoding: of these bytes.
-        notes: for the user, if the file had to be read whole, or if its encoding is inferred.
+        notes: for the user, if the file had to be read whole.
     """
 
     text: np.ndarray
-    encoding: str = "utf-8"
     notes: tuple[str, ...] = ()
 
 
-def read_content(path: Place, asked: str, catalog: Catalog, is_streamed: bool = False) -> Content:
-    """The text of a file in the `asked` encoding; empty: detected. A byte order mark takes precedence.
+def read_content(
+    path: Place, encoding: str, catalog: Catalog, is_streamed: bool = False, advice: str = SET_ENCODING
+) -> Content:
+    """The text of a file in this encoding; an empty one is UTF-8.
 
-    Raises DataError for another format, a damaged archive, and text that is not in the encoding that it claims.
+    Raises DataError for another format, for a damaged archive, and with the `advice` for text in another encoding.
     """
     if not num_bytes(path):
         return Content(np.empty(0, np.uint8))
@@ -46,29 +46,29 @@ def read_content(path: Place, asked: str, catalog: Catalog, is_streamed: bool = 
     text, is_compressed = unpacked(path, mapped_copy(path) if on_disk else mapped(path))
     where = "encrypted" if isinstance(path, EncryptedPath) else "at a URL"
     how = [where] * (isinstance(path, RemotePath) and not on_disk) + ["compressed"] * is_compressed
-    marked = marked_encoding(text[:4].tobytes())
-    if marked == "utf-8-sig":
-        text, marked = text[3:], "utf-8"
-    if marked in ("", "utf-8"):
-        check_format(path, text, "csv")
-    if (asked := marked or asked) not in ("", "utf-8"):
-        text = _as_utf_8(text, asked, path)
-        how.append(f"in {asked.upper()}")
+    codec = codec_for(text[:3].tobytes(), encoding)
+    is_utf_8 = codec == "utf-8-sig"
+    try:
+        if not codec.startswith(("utf-16", "utf-32")):  # these may look like binary data
+            check_format(path, text, "csv")
+        if not is_utf_8:
+            text = np.frombuffer(decode(text.tobytes(), codec, advice).encode(), np.uint8)
+            how.append(f"in {codec.upper()}")
+        if text[:3].tobytes() == codecs.BOM_UTF8:
+            text = text[3:]
+        # Exports may have a NUL in a cell. One in the first line, or just after it, is half a character of UTF-16.
+        if re.match(rb"[^\n]*\n?\0", text[:_HEAD_BYTES].tobytes()):
+            raise not_text(1, codec, advice)
+        if is_utf_8 and (position := catalog.get("not UTF-8", lambda: _first_invalid(text))) is not None:
+            raise not_text(line_of(text, position), codec, advice)
+    except TextError as error:
+        raise DataError(f"{path}, {error}") from None
     start = text[:_HEAD_BYTES]
     if (start == ord("\r")).any() and not (start == ord("\n")).any():
         text = np.where(text == ord("\r"), np.uint8(ord("\n")), text)
         how.append("with lines that end in CR")
     notes = (f"{path}: {' and '.join(how)}, so every rank reads it completely into memory",) if how else ()
-    if asked or (position := catalog.get("not UTF-8", lambda: _first_invalid(text))) is None:
-        return Content(text, notes=notes)
-    return Content(text, "cp1252", (*notes, catalog.get("encoding", lambda: _as_windows_1252(text, position, path))))
-
-
-def _as_utf_8(text: np.ndarray, encoding: str, path: Place) -> np.ndarray:
-    try:
-        return np.frombuffer(decode(text.tobytes(), encoding).encode(), np.uint8)
-    except (TextError, UnicodeError) as error:
-        raise DataError(f"{path}, {error}") from error
+    return Content(text, notes)
 
 
 def _first_invalid(text: np.ndarray) -> int | None:
@@ -84,11 +84,3 @@ def _first_invalid(text: np.ndarray) -> int | None:
         release_pages(block)
         note_progress()
     return None
-
-
-def _as_windows_1252(text: np.ndarray, position: int, path: Place) -> str:
-    """The note of `check_windows_1252`. Raises DataError."""
-    try:
-        return f"{path}: {check_windows_1252(text.data, position, partial(line_of, text))}"
-    except TextError as error:
-        raise DataError(f"{path}, {error}") from None

@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.base.notes import named_note, warning
+from hpctrain.base.text import SAVE_AS_UTF_8
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
 from hpctrain.data.rows import chunks_of
@@ -76,7 +77,6 @@ class Csv(Source):
     Attributes:
         names: of all columns.
         has_header: whether the file contains them.
-        encoding: of the file's bytes.
     """
 
     random_access = False
@@ -94,8 +94,8 @@ class Csv(Source):
         self._has_empty_rows = False
         self._latest: tuple[Indices, dict[int, str], Any] = np.empty(0, np.int64), {}, None
         self._text_places: set[int] = set()
-        text, self.encoding = without_lines(content.text, options.skip_lines), content.encoding
-        lines = text[:_HEAD_BYTES].tobytes().decode(self.encoding, "replace").replace("\r", "").split("\n")
+        text = without_lines(content.text, options.skip_lines)
+        lines = text[:_HEAD_BYTES].tobytes().decode(errors="replace").replace("\r", "").split("\n")
         excels = _EXCELS_DELIMITER.fullmatch(lines[0])
         detect = partial(find_delimiter, lines[:_HEAD_RECORDS], legacy_reading=options.legacy_reading)
         self._delimiter = options.delimiter or (excels[1] if excels else detect())
@@ -428,7 +428,7 @@ class Csv(Source):
             types = dict.fromkeys(self._text_places, "string") | dict.fromkeys(places, kind)
             text = self._index.text(rows + self._first)
             values = {"decimal_point": self.number_format.decimal, "null_values": [*_GAPS, *self.marks.listed]}
-            batch = parse_plain(text, self._width, types, self._delimiter, self.encoding, **values)
+            batch = parse_plain(text, self._width, types, self._delimiter, **values)
             self._latest = rows.copy(), types, batch
         return batch.select([*map(str, places)]) if batch and len(batch) == len(rows) else None
 
@@ -464,11 +464,8 @@ class Csv(Source):
         for record in numbers:  # find the record
             try:
                 self._parse(np.array([record]))
-            except UnicodeDecodeError as error:
-                byte = error.object[error.start]
-                raise DataError(
-                    f"{self._line(record)} is not in UTF-8 (byte {byte:#x}); save the file as UTF-8"
-                ) from None
+            except UnicodeDecodeError:  # the file has changed since it was opened
+                raise DataError(f"{self._line(record)} is not UTF-8 text: {SAVE_AS_UTF_8}") from None
             except csv.Error as error:
                 is_return = "new-line" in str(error)
                 problem = "a carriage return (CR) stands inside a value" if is_return else str(error)
@@ -476,7 +473,7 @@ class Csv(Source):
         raise AssertionError("records that can be read one by one can be read together")
 
     def _parse(self, numbers: np.ndarray) -> list[list[str]]:
-        text = io.StringIO(self._index.text(numbers).decode(self.encoding), newline="\n")
+        text = io.StringIO(self._index.text(numbers).decode(), newline="\n")
         reader = csv.reader(text, delimiter=self._delimiter, skipinitialspace=True, strict=True)
         return [cells for cells in reader if cells or self._has_empty_rows]
 
@@ -550,7 +547,7 @@ class Csv(Source):
         return quoted_columns(header, samples, self._delimiter, self._width)
 
     def _record_texts(self, numbers: np.ndarray) -> list[str]:
-        return [text.decode(self.encoding, "replace") for text in self._index.texts(numbers)]
+        return [text.decode(errors="replace") for text in self._index.texts(numbers)]
 
     def _word_array(self, rows: Indices, words: list[str]) -> np.ndarray:
         """NumPy pads every word to the longest, so a small file with one long cell could take all memory."""

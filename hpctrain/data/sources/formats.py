@@ -81,6 +81,7 @@ _FORMATS = (
     Format(rb"\xfd7zXZ", f"compressed with xz: {_UNPACK}"),
     Format(rb"\x28\xb5\x2f\xfd", f"compressed with zstd: {_UNPACK}"),
     Format(rb"\x04\x22\x4d\x18", f"compressed with lz4: {_UNPACK}"),
+    Format(rb"\xff\xfe|\xfe\xff", 'text in UTF-16: for a table set data.source to "csv"', ("csv", "text")),
     Format(rb"version https://git-lfs", "a Git LFS pointer, without the data: run git lfs pull"),
     Format(
         rb'(\xef\xbb\xbf)?\s*(\{\s*"|\[\s*[\[{])',

@@ -41,7 +41,7 @@ class SourceOptions:
         header: whether the first record of a CSV contains the names of its columns; "auto": detected.
         decimal: the decimal mark of a CSV; empty: detected.
         number_format: for a CSV that does not show its own: that of the other files of the job.
-        encoding: of a CSV; empty: detected.
+        encoding: of a CSV; empty: UTF-8.
         skip_lines: lines at the beginning of a CSV that are not read.
         grid: rows and columns of computed fields.
         targets: "ignored": the model uses none, but labels that the data may have are no inputs; "absent": there are

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
 
 from hpctrain.base.small_reads import open_for_small_reads
-from hpctrain.base.text import marked_encoding
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.catalog import Catalog, PackedList, changed_file, note_progress
 from hpctrain.data.sources.files import (
@@ -110,9 +110,8 @@ def open_source(options: SourceOptions) -> Text:
         check_format(file, content, "text")
         if is_compressed:
             contents[number], sizes[number] = content, len(content)
-        encoding = marked_encoding(content[:4].tobytes())
-        if encoding not in ("", "utf-8-sig"):
-            notes.append(f"{file} is in {encoding.upper()}, and the model learns its bytes: save it as UTF-8")
+        if re.match(rb"\xff\xfe|\xfe\xff|.?\0", content[:2].tobytes()):
+            notes.append(f"{file} looks like UTF-16, and the model learns its bytes: save it as UTF-8")
     text = Text(str(path), files, sizes, options.context, contents)
     text.notes += (*notes[:1], *on_others)
     return text

@@ -77,8 +77,6 @@ TABLE = "a,b,kind\n" + "".join(f"{row}.5,{row * 2},{'cat' if row % 2 else 'dog'}
     "content",
     [
         TABLE.replace("\n", "\r").encode(),
-        TABLE.encode("utf-16"),
-        TABLE.encode("utf-16-le"),
         gzip.compress(TABLE.encode()),
         ("sep=;\n" + TABLE.replace(",", ";")).encode(),
         ("# from the sensor\n# " + TABLE).encode(),
@@ -93,8 +91,6 @@ TABLE = "a,b,kind\n" + "".join(f"{row}.5,{row * 2},{'cat' if row % 2 else 'dog'}
     ],
     ids=[
         "cr",
-        "utf16",
-        "no-mark",
         "gz",
         "excel",
         "comments",

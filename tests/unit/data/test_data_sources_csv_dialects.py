@@ -52,7 +52,6 @@ DIALECTS = {
     "thousands commas": (grouped(CLEAN.replace(",", ";"), ","), ""),
     "apostrophes": (grouped(CLEAN, "'"), ""),
     "minus sign": (CLEAN.replace("-", "\N{MINUS SIGN}"), ""),
-    "windows": (CLEAN.encode("cp1252"), 'read as Windows-1252 ("Länge" in line 1)'),
     "title": ("Prices 2024\n\n" + CLEAN, "1 line above the table skipped (Prices 2024)"),
     "title with a comma": ("Prices, north\n" + CLEAN, "the names of the columns are in line 2"),
     "title with commas": ("Prices, north, south, east, west\n" + CLEAN, "are in line 2"),
@@ -61,7 +60,7 @@ DIALECTS = {
     "padded details": ("Device,K7,\nRate,100,\n" + CLEAN, "2 lines above"),
     "long preamble": ("a remark\n" * 30 + CLEAN, "30 lines above"),
     "groups of columns": (",,Result\n" + CLEAN, "are in line 2"),
-    "excel": (("Maße in €;;\n;;\n" + german(CLEAN)).replace("\n", "\r\n").encode("cp1252"), "decimal comma"),
+    "excel": (("Maße in €;;\n;;\n" + german(CLEAN)).replace("\n", "\r\n").encode("utf-8-sig"), "decimal comma"),
 }
 
 
@@ -120,12 +119,12 @@ def test_test_data_have_the_format_of_the_training_data(read: Open, tmp_path: Pa
 
 def test_other_encodings(read: Open) -> None:
     russian = CLEAN.replace("Länge", "длина").encode("cp1251")
-    with pytest.raises(DataError, match=r"line 1 is not in UTF-8 .* not look like Windows-1252: set data.encoding"):
+    with pytest.raises(DataError, match=r"line 1 is not UTF-8 text: set data.encoding"):
         read(russian)
     assert read(russian, encoding="Windows-1251")[0] == ["длина", "count"]
-    with pytest.raises(DataError, match=r"line 3 is not in UTF-8 \(byte 0xe9\), but line 2 seems to be"):
+    with pytest.raises(DataError, match=r"line 3 is not UTF-8 text"):
         read("a,b\n1,café\n".encode() + b"2,caf\xe9\n")
-    with pytest.raises(DataError, match=r"a.csv, line 2 is not in UTF-8 \(byte 0xe9\)"):
+    with pytest.raises(DataError, match=r"a.csv, line 2 is not UTF-8 text"):
         read(b"a,b\n1,caf\xe9\n", encoding="utf8")
     for name in ("klingon", "zlib"):
         with pytest.raises(ValidationError):

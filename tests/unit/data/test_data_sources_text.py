@@ -113,4 +113,4 @@ def test_compressed_text_is_read_as_what_it_was(open_one: Open, everything: Open
 
 def test_utf_16_is_remarked_on(open_one: Open, tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("some words", "utf-16")
-    assert "is in UTF-16" in open_one(source="text", path=str(tmp_path / "a.txt"), context=2).report[0]
+    assert "looks like UTF-16" in open_one(source="text", path=str(tmp_path / "a.txt"), context=2).report[0]

@@ -259,10 +259,7 @@ def test_a_missing_file(write: Write, tmp_path: Path) -> None:
 def test_an_unreadable_file(write: Write, tmp_path: Path) -> None:
     assert complaint(tmp_path) == f"job file {tmp_path} cannot be read: Is a directory"
     Path("latin.toml").write_bytes("name = 'ö'".encode("latin-1"))
-    assert (
-        complaint("latin.toml")
-        == "job file latin.toml, line 1 cannot be decoded as UTF-8 (byte 0xf6): save the file as UTF-8"
-    )
+    assert complaint("latin.toml") == "job file latin.toml, line 1 is not UTF-8 text: save the file as UTF-8"
     for line, name in (("seed =\u00a03", "no-break space"), ("name = \u201ca\u201d", "left double quotation mark")):
         Path("pasted.toml").write_text(f"[run]\n{line}", "utf-8")
         assert f"it has a {name}" in complaint("pasted.toml")

@@ -82,7 +82,7 @@ def test_numpy_files_may_hold_integers(tmp_path: Path) -> None:
         ("nan 0\n0 1", r"the weight of rank 0 for rank 0 \(row 0, column 0, counted from 0\) is nan"),
         ("1 0\n0 inf", r"rank 1 for rank 1 .* is inf: weights must be finite and not negative"),
         ("1 0\n1.5 -0.5", r"rank 1 for rank 1 .* is -0.5: weights must be finite and not negative"),
-        ("\xff", "line 1 cannot be decoded as UTF-8"),
+        ("\xff", "line 1 is not UTF-8 text"),
     ],
 )
 def test_a_text_file_is_refused_with_what_is_wrong(tmp_path: Path, text: str, words: str) -> None:

@@ -32,7 +32,6 @@ def read(source, path, content):
     [
         ("jsonl", LINES.strip().encode()),
         ("jsonl", LINES.replace("\n", "\r\n \r\n").encode("utf-8-sig")),
-        ("jsonl", LINES.encode("utf-16")),
         ("jsonl", gzip.compress(LINES.encode("utf-8-sig"))),
         ("jsonl", json.dumps(RECORDS).encode()),
         ("jsonl", json.dumps(RECORDS, indent=1).encode()),
@@ -40,7 +39,7 @@ def read(source, path, content):
         ("csv", 'text;label\r\néén\u2028;a\r\n\r\n"two, ""2""";b\r\n'.encode("utf-8-sig")),
         ("csv", 'sep=;\ntext;label\néén\u2028;a\n"two, ""2""";b\n'.encode()),
     ],
-    ids=range(9),
+    ids=range(8),
 )
 def test_forms_of_a_file(tmp_path, source, content):
     assert read(source, tmp_path / "a", content) == RECORDS
@@ -60,7 +59,7 @@ def test_parquet(tmp_path):
     [
         (f'{LINES}\n{{"text": '.encode(), "a, line 4 is not JSON"),
         (f"{LINES}3".encode(), "a, line 3 is 3, but must be an object"),
-        (LINES.encode() + b'{"text": "\xe9"}', "a, line 3 is not in UTF-8 .*but line 1 seems to be"),
+        (LINES.encode() + b'{"text": "\xe9"}', "a, line 3 is not UTF-8 text: set data.encoding"),
         (json.dumps(RECORDS)[:-1].encode(), "it may be cut off"),
         (gzip.compress(LINES.encode())[:-9], "a cannot be read: Compressed file ended"),
     ],
