@@ -343,7 +343,7 @@ class Data(Section):
     encoding: Annotated[str, AfterValidator(_encoding), Words('an encoding, such as "cp1252" or "shift_jis"')] = (
         setting(
             "",
-            description="csv, and texts of task.kind: their encoding; empty: UTF-8, UTF-16 or Windows-1252, detected",
+            description="csv, and texts of task.kind: their encoding; empty: UTF-8",
             effect=Effect.DATA,
             privacy=SAFE,
             traits=Trait.TUNING | Trait.CHANGEABLE,
