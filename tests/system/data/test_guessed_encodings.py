@@ -24,7 +24,7 @@ def test_the_setting_gives_the_bits_of_the_same_table_in_utf_8(encoding, launch,
             done = launch("python", "-m", "hpctrain", *command, *settings, cwd=folder)
             assert done.returncode == 0, done.stderr
         return (
-            json.loads((folder / "scores.json").read_text())["metrics"],
+            json.loads((folder / "scores.json").read_text()) | {"origin": None},  # that has paths and settings
             pyarrow.parquet.read_table(folder / "predictions").to_pydict(),
             (folder / run / "checkpoints/step-00000008/model.safetensors").read_bytes(),
         )
