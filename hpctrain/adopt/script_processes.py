@@ -10,10 +10,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from hpctrain.adopt.save_files import LOG
+from hpctrain.launch.processes import all_processes, is_cleaner
 from hpctrain.launch.saved_files import looks_like_save
 
-# They remove the shared memory of workers that have ended, and then end too.
-_CLEANERS = re.compile(rb"multiprocessing\.resource_tracker|torch_shm_manager")
 _NO_SAVES = re.compile(r"^/(dev|proc|sys|memfd)|/\.supervisor-\w+/|\(deleted\)$|\.(flight|txt|wandb|db)$")
 _RECENT_SECONDS = 30.0
 
@@ -21,20 +20,12 @@ _RECENT_SECONDS = 30.0
 def workers() -> list[int]:
     """All processes below this one."""
     children: dict[int, list[int]] = {}
-    for pid in filter(str.isdecimal, os.listdir("/proc")):
-        with suppress(OSError, IndexError):
-            parent = Path("/proc", pid, "stat").read_bytes().rpartition(b")")[2].split()[1]
-            children.setdefault(int(parent), []).append(int(pid))
+    for process in all_processes():
+        children.setdefault(process.parent, []).append(process.pid)
     below = children.get(os.getpid(), [])
     for worker in below:
         below.extend(children.get(worker, []))
-    return [worker for worker in below if not _is_cleaner(worker)]
-
-
-def _is_cleaner(pid: int) -> bool:
-    with suppress(OSError):
-        return bool(_CLEANERS.search(Path(f"/proc/{pid}/cmdline").read_bytes()))
-    return False
+    return [worker for worker in below if not is_cleaner(worker)]
 
 
 def signal_all(pids: Iterable[int], number: int) -> None:

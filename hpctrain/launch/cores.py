@@ -15,7 +15,7 @@ from pathlib import Path
 from hpctrain.base.formatting import count
 from hpctrain.base.text import system_text
 from hpctrain.comm.numa import own_cores
-from hpctrain.launch.ancestors import ancestors
+from hpctrain.launch.processes import ancestors
 
 
 def usable_cores(pid: int = 0) -> frozenset[int]:

@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from hpctrain.comm.local.memory import LocalProcess
 from hpctrain.errors import SettingsError
 from hpctrain.launch import mpi_defaults
-from hpctrain.launch.ancestors import ancestors
 from hpctrain.launch.cores import cores_of_node, usable_cores
+from hpctrain.launch.processes import ancestors
 from hpctrain.launch.slurm_hosts import expand_hosts
 
 LOCAL = "local"

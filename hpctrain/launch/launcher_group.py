@@ -7,7 +7,8 @@ import signal
 import subprocess
 import time
 from contextlib import suppress
-from pathlib import Path
+
+from hpctrain.launch.processes import all_processes
 
 _LOOK_SECONDS = 0.02
 
@@ -27,9 +28,4 @@ def terminate_group(leader: subprocess.Popen[bytes], seconds: float) -> None:
 
 def _has_members(group: int) -> bool:
     """Zombies do not count: in a container nobody may collect them."""
-    for pid in filter(str.isdecimal, os.listdir("/proc")):
-        with suppress(OSError, ValueError):  # it has ended
-            state, _, member_of = Path("/proc", pid, "stat").read_bytes().rpartition(b")")[2].split()[:3]
-            if int(member_of) == group and state not in b"ZX":
-                return True
-    return False
+    return any(process.group == group and not process.is_zombie for process in all_processes())

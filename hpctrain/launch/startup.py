@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Literal, get_args
+
+from hpctrain.launch.processes import read_process
 
 Part = Literal["import", "mpi_init", "stage", "run_dir", "data", "model", "resume"]
 PARTS: tuple[Part, ...] = get_args(Part)
@@ -20,9 +20,6 @@ PARTS: tuple[Part, ...] = get_args(Part)
     model      building model, optimizer and plan, with further imports of torch
     resume     finding and reading a checkpoint
 """
-
-
-_START_TIME = 19  # place of starttime after the command's name in /proc/self/stat (proc(5), field 22)
 
 
 _WAITED: list[float] = []
@@ -40,11 +37,10 @@ def count_launcher(seconds: float) -> None:
 
 def process_age_seconds() -> float:
     """Seconds since this process was started; its CPU time on systems without /proc."""
-    try:
-        ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[_START_TIME])
-    except (OSError, ValueError, IndexError):
+    process = read_process()
+    if process is None:
         return time.process_time()
-    return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK") - sum(_WAITED)
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - process.start_seconds - sum(_WAITED)
 
 
 class Startup:

@@ -9,7 +9,6 @@ supervisor and the number of their launch. The command prints the name of its no
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import signal
 import sys
@@ -19,13 +18,12 @@ from pathlib import Path
 
 from hpctrain.base.printable import say
 from hpctrain.launch.environment import LAUNCH, slurm_node
+from hpctrain.launch.processes import is_cleaner, read_process
 
 MEMORY = Path("/dev/shm")
 PREFIX = "hpctrain-supervisor-"
 
 _SECONDS_TO_DIE = 30.0  # a process may wait for a disk, or release the memory of a GPU
-# These remove the semaphores and the shared memory of a loader's workers when those have ended, and then end too.
-_CLEANERS = re.compile(rb"multiprocessing\.resource_tracker|torch_shm_manager")
 _SECONDS_TO_CLEAN = 5.0
 
 
@@ -41,8 +39,7 @@ def sweep(name: str, launch: int | None = None, spared: int = 0) -> bool:
     while dying := {*filter(_is_alive, dying), *(marked := {*_marked(name, launch)} - {spared})}:
         for pid in marked:
             with suppress(OSError):
-                is_cleaner = _CLEANERS.search(Path(f"/proc/{pid}/cmdline").read_bytes())
-                if not is_cleaner or time.monotonic() - began > _SECONDS_TO_CLEAN:
+                if not is_cleaner(pid) or time.monotonic() - began > _SECONDS_TO_CLEAN:
                     os.kill(pid, signal.SIGKILL)
         if time.monotonic() - began > _SECONDS_TO_DIE:
             break
@@ -79,10 +76,10 @@ def _marked(name: str, launch: int | None) -> list[int]:
 
 def _is_alive(pid: int) -> bool:
     """A dying process loses its environment first, and holds its locks until its last thread has ended."""
+    process = read_process(pid)
     try:
-        state = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
-        return state not in b"ZX" or len(os.listdir(f"/proc/{pid}/task")) > 1
-    except (OSError, IndexError):
+        return process is not None and (not process.is_zombie or len(os.listdir(f"/proc/{pid}/task")) > 1)
+    except OSError:
         return False
 
 

@@ -9,12 +9,11 @@ terminal.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import TextIO
 
 from hpctrain.base.printable import say
+from hpctrain.launch.processes import ancestors
 
 _LAUNCHERS = {
     "mpirun", "mpiexec", "prterun", "prted", "orterun", "orted", "mpiexec.hydra", "hydra_pmi_proxy",
@@ -23,7 +22,7 @@ _LAUNCHERS = {
 
 def watched_terminal(stream: TextIO) -> os.terminal_size | None:
     """Size of the terminal that shows `stream` (the stdout of a rank); None if that is a file or a pipe."""
-    launchers = [pid for pid, name in _ancestors() if name in _LAUNCHERS]
+    launchers = [process.pid for process in ancestors() if process.name in _LAUNCHERS]
     try:
         if not launchers:
             return _terminal_size(stream.fileno())
@@ -38,7 +37,7 @@ def watched_terminal(stream: TextIO) -> os.terminal_size | None:
 
 def tell_terminal(text: str) -> None:
     """Write a line past the launcher, to its terminal: after Ctrl-C, Open MPI's mpirun passes on no output."""
-    launchers = [pid for pid, name in _ancestors() if name in _LAUNCHERS]
+    launchers = [process.pid for process in ancestors() if process.name in _LAUNCHERS]
     with suppress(OSError):
         if launchers and os.readlink(path := f"/proc/{launchers[-1]}/fd/1").startswith(("/dev/pts/", "/dev/tty")):
             with open(os.open(path, os.O_WRONLY | os.O_NOCTTY | os.O_NONBLOCK), "w", encoding="utf-8") as terminal:
@@ -51,16 +50,3 @@ def _terminal_size(descriptor: int) -> os.terminal_size | None:
         return None
     size = os.get_terminal_size(descriptor)
     return size if size.columns > 0 else None
-
-
-def _ancestors() -> Iterator[tuple[int, str]]:
-    """Process id and name of our parent, its parent and so on; empty if there is no /proc."""
-    pid = os.getppid()
-    while pid > 1:
-        try:
-            stat = Path(f"/proc/{pid}/stat").read_text()
-        except OSError:
-            return
-        name, rest = stat.split("(", 1)[1].rsplit(")", 1)
-        yield pid, name
-        pid = int(rest.split()[1])

@@ -2,31 +2,27 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from math import nan
-from pathlib import Path
 
-PROC = Path("/proc")
-_TICKS = os.sysconf("SC_CLK_TCK")
+from hpctrain.launch.processes import PROC, TICKS_PER_SECOND, read_process
 
 
 def busy_seconds() -> dict[int, float]:
     """By core: user, nice, system and stolen time. Not interrupts, which the messages of ranks cause too."""
     try:
         rows = [line.split() for line in (PROC / "stat").read_text().splitlines()[1:] if line.startswith("cpu")]
-        return {int(row[0][3:]): sum(map(int, (*row[1:4], row[8]))) / _TICKS for row in rows}
+        return {int(row[0][3:]): sum(map(int, (*row[1:4], row[8]))) / TICKS_PER_SECOND for row in rows}
     except (OSError, ValueError, IndexError):
         return {}
 
 
 def own_seconds(process: str = "self") -> float:
     """With its descendants, such as the workers of a loader, alive or not; NaN if that is not known."""
-    try:
-        fields = (PROC / process / "stat").read_bytes().rpartition(b")")[2].split()
-    except OSError:
+    found = read_process(process)
+    if found is None:
         return nan
-    return sum(map(int, fields[11:15])) / _TICKS + sum(map(own_seconds, children_of(process)))
+    return found.cpu_seconds + sum(map(own_seconds, children_of(process)))
 
 
 def children_of(process: str) -> list[str]:

@@ -4,7 +4,6 @@ import pytest
 
 from hpctrain.errors import SettingsError
 from hpctrain.launch import environment
-from hpctrain.launch.ancestors import Ancestor
 from hpctrain.launch.environment import (
     Launcher,
     allocated_cores,
@@ -19,6 +18,7 @@ from hpctrain.launch.environment import (
     set_torchrun_variables,
     without_launcher,
 )
+from hpctrain.launch.processes import Process
 
 # What each launcher sets, as recorded (those variables that say something about ranks, and those that mislead).
 OPEN_MPI = {
@@ -130,7 +130,7 @@ def test_discover(environ: dict[str, str], launcher: Launcher) -> None:
 
 @pytest.mark.parametrize("in_shell", [True, False])
 def test_a_step_with_a_terminal_is_a_shell_or_a_job(monkeypatch: pytest.MonkeyPatch, in_shell: bool) -> None:
-    monkeypatch.setattr(environment, "ancestors", lambda: [Ancestor(9, 9, False), Ancestor(8, 8, in_shell)])
+    monkeypatch.setattr(environment, "ancestors", lambda: [Process(9), Process(8, is_interactive_shell=in_shell)])
     assert detect_launcher(PTY) == (ALONE if in_shell else Launcher("srun", 0, 4, 0, 4))
     assert detect_launcher({**PTY, **OPEN_MPI}).size == 3
 

@@ -18,6 +18,7 @@ from typing import Literal
 
 import pytest
 
+from hpctrain.launch.processes import Process
 from hpctrain.run.reporters import progress, terminal
 from hpctrain.run.reporters.console import Console
 from hpctrain.run.reporters.progress import ProgressLines
@@ -33,7 +34,7 @@ SECONDS = {"compute": 0.5, "communication": 0.5}
 @pytest.fixture
 def tty(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
     """The inner end of a pseudo-terminal of 90 columns and 30 lines, in a world without launchers."""
-    monkeypatch.setattr(terminal, "_ancestors", lambda: iter([(7, "bash"), (6, "sshd")]))
+    monkeypatch.setattr(terminal, "ancestors", lambda: [Process(7, "bash"), Process(6, "sshd")])
     outer, inner = pty.openpty()
     fcntl.ioctl(inner, termios.TIOCSWINSZ, struct.pack("HHHH", 30, 90, 0, 0))
     yield inner

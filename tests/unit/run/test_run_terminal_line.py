@@ -3,12 +3,13 @@
 import os
 import subprocess
 
+from hpctrain.launch.processes import Process
 from hpctrain.run.reporters import terminal
 
 
 def tell(monkeypatch, output):
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=output) as launcher:
-        monkeypatch.setattr(terminal, "_ancestors", lambda: iter([(launcher.pid, "mpirun")]))
+        monkeypatch.setattr(terminal, "ancestors", lambda: [Process(launcher.pid, "mpirun")])
         terminal.tell_terminal("saved")
 
 

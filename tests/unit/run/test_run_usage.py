@@ -21,6 +21,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.job.settings import Model
+from hpctrain.launch import processes
 from hpctrain.models.build import built_in_model
 from hpctrain.nn import torch_matmul
 from hpctrain.run.usage import cpu_times, energy, meter
@@ -91,15 +92,16 @@ def test_the_load_of_others_is_without_workers_and_foreign_cores(
     tmp_path: Path, clock: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def after(seconds: int) -> None:
-        clock.now, ticks = seconds, seconds * cpu_times._TICKS
+        clock.now, ticks = seconds, seconds * processes.TICKS_PER_SECOND
         cores = "".join(f"cpu{core} {ticks} 0 0 0 0 0 0 0\n" for core in range(8))
         (tmp_path / "stat").write_text(f"cpu 0\n{cores}intr 0\n")
         for process, children, own in (("self", "7", ticks), ("7", "", ticks // 2)):
             (tmp_path / process / "task/1").mkdir(parents=True, exist_ok=True)
             (tmp_path / process / "task/1/children").write_text(children)
-            (tmp_path / process / "stat").write_text(f"1 (a) b) R {'0 ' * 10}{own} 0 0 0 20")
+            (tmp_path / process / "stat").write_text(f"1 (a) b) R {'0 ' * 10}{own} 0 0 0 20 {'0 ' * 34}")
 
     monkeypatch.setattr(cpu_times, "PROC", tmp_path)
+    monkeypatch.setattr(processes, "PROC", tmp_path)
     monkeypatch.setattr(meter, "own_cores", lambda: {0, 1})
     with closing(meter.UsageMeter(Group(Solo()))) as usage:
         usage.open(3.0)
