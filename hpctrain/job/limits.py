@@ -73,7 +73,6 @@ FLAGS: Mapping[str, float] = {
     "--samples-per-epoch": ANY,
     "--samples": ANY,
     "--epochs": ANY,
-    "--table": ANY,
     "--sizes": ANY,
     "--keep": inf,
     "--step": inf,

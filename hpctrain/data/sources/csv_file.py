@@ -6,10 +6,7 @@ below the header is refused.
 
 from __future__ import annotations
 
-import csv
-import io
 import re
-import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import cache, cached_property, partial
@@ -19,7 +16,6 @@ from typing import Any
 import numpy as np
 
 from hpctrain.base.notes import named_note, warning
-from hpctrain.base.text import SAVE_AS_UTF_8
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
 from hpctrain.data.rows import chunks_of
@@ -27,11 +23,11 @@ from hpctrain.data.sources.catalog import Catalog
 from hpctrain.data.sources.csv_arrow import parse_plain
 from hpctrain.data.sources.csv_cells import MISSING, is_missing, is_word
 from hpctrain.data.sources.csv_content import read_content
-from hpctrain.data.sources.csv_head import count_titles, find_delimiter, has_names, is_second_header, usual_width
-from hpctrain.data.sources.csv_index import CsvIndex, without_lines
+from hpctrain.data.sources.csv_head import has_names, is_second_header
 from hpctrain.data.sources.csv_numbers import NumberFormat, as_plain, is_ambiguous
 from hpctrain.data.sources.csv_positions import names_by_position
 from hpctrain.data.sources.csv_quotes import NUM_SAMPLED_RECORDS, quoted_columns, stored_cells
+from hpctrain.data.sources.csv_table import HEAD_RECORDS, CsvTable, find_table
 from hpctrain.data.sources.files import Place
 from hpctrain.data.sources.marks import Marks, usual_marks_at
 from hpctrain.data.sources.names import (
@@ -59,10 +55,7 @@ _GAPS = {*MISSING, *map(str.upper, MISSING), "None"}
 _SHOWN_CHARACTERS = 60
 _MARK_CHARACTERS = 16  # no usual mark of a missing value is longer
 _LONG_WORD, _MOST_PADDED_BYTES = 10_000, 2**28
-_HEAD_BYTES = 256 * 2**10
-_HEAD_RECORDS = 200
 _RECORDS_FOR_ADVICE = 10_000
-_EXCELS_DELIMITER = re.compile(r'"?sep=(.)"?\s*')
 _TOTAL = re.compile(r"((grand )?totals?|sum|summe|gesamt|totale|totaal|average|mean):?", re.IGNORECASE)
 _SPECIAL = re.compile(r"[^-+.eE0-9]")
 _NAN_OF_C = re.compile(r"\s*[+-]?nan\(\w*\)\s*", re.IGNORECASE)  # predictions accept it
@@ -87,29 +80,21 @@ class Csv(Source):
 
     def __init__(self, options: SourceOptions, path: Place) -> None:
         self.name, self.files = str(path), [path]
-        csv.field_size_limit(sys.maxsize)  # long texts are allowed
         content = read_content(path, options.encoding, options.catalog, options.is_streamed)
         self._options, self.marks = options, options.marks
         self.has_raw_targets = self.marks.setting == "auto"
         self._has_empty_rows = False
         self._latest: tuple[Indices, dict[int, str], Any] = np.empty(0, np.int64), {}, None
         self._text_places: set[int] = set()
-        text = without_lines(content.text, options.skip_lines)
-        lines = text[:_HEAD_BYTES].tobytes().decode(errors="replace").replace("\r", "").split("\n")
-        excels = _EXCELS_DELIMITER.fullmatch(lines[0])
-        detect = partial(find_delimiter, lines[:_HEAD_RECORDS], legacy_reading=options.legacy_reading)
-        self._delimiter = options.delimiter or (excels[1] if excels else detect())
-        self._index = CsvIndex(text, self._delimiter, self.name, options.skip_lines, options.catalog)
-        self._first = int(excels is not None)  # the record that holds sample 0, once the head has been read
-        if len(self._index) <= self._first:
-            below = f" below line {options.skip_lines:,} (data.skip_lines)" if options.skip_lines else ""
-            raise DataError(f"{path} is empty{below}")
-        self.names, facts = self._read_head(options)
+        table = find_table(content.text, self.name, options)
+        self._index, self._delimiter, self._width = table.index, table.index.delimiter, table.width
+        self._first = table.first  # the record that holds sample 0, once the head has been read
+        self.names, facts = self._read_head(options, table)
         self._chunk_length = min(max(_CELLS_AT_ONCE // self._width, 1), _ROWS_AT_ONCE)
         self._quoted_places: set[int] = set()  # the columns in which a bare NA is missing
         if self.marks.setting == "auto" and options.legacy_files is not True:
             self._quoted_places.update(options.catalog.get("quoted", self._find_quoted_columns))
-        head = self._first_samples(_HEAD_RECORDS)
+        head = self._first_samples(HEAD_RECORDS)
         known, index = Names(self.names, "column", path), index_names(self.names)
         self._known = known
         spacers = not_among(self._find_spacers(options, head), index)
@@ -281,24 +266,17 @@ class Csv(Source):
             return []
         return [f'line {self._index.line(last):,} ("{words[0]}") is used as a sample: remove it if it holds sums']
 
-    def _read_head(self, options: SourceOptions) -> tuple[list[str], list[str]]:
+    def _read_head(self, options: SourceOptions, table: CsvTable) -> tuple[list[str], list[str]]:
         """The names of the columns, and a description of their origin.
 
-        Sets the first sample and the number of cells.
+        Moves the first sample below a header.
         """
-        head = self._records(self._index.head(self._first, _HEAD_RECORDS))
-        comments = next((number for number, cells in enumerate(head) if not cells[0].startswith("#")), 0)
-        if comments and len(head[comments - 1]) == len(head[comments]):  # numpy.savetxt writes names like this
-            comments -= 1
-            head[comments][0] = head[comments][0].lstrip("# ")
-        head = head[comments:]
-        plain = [[*map(as_plain, cells)] for cells in head]
-        self._width = usual_width(plain)
-        titles = count_titles(plain, self._width)
-        facts = [f"{titles:,} line{'s' * (titles > 1)} above the table skipped ({_shown(head[0][:1])})"] * bool(titles)
-        self._first += comments + titles
-        first, below = head[titles], plain[titles + 1 :]
-        has_header = self.has_header = self._has_header(options, plain[titles], below)
+        titles, facts = len(table.titles), []
+        if titles:
+            facts.append(f"{titles:,} line{'s' * (titles > 1)} above the table skipped ({_shown(table.titles[0][:1])})")
+        plain = [[*map(as_plain, cells)] for cells in table.head]
+        first, below = table.head[0], plain[1:]
+        has_header = self.has_header = self._has_header(options, plain[0], below)
         count = self._count_columns(options, first, below)
         if not has_header:
             names, fact = self._name_positions(options, count)
@@ -375,7 +353,7 @@ class Csv(Source):
     @cached_property
     def _plain_features(self) -> list[int]:
         """The places of those that begin with numbers that Arrow reads: no TRUE, and no separators of thousands."""
-        head = self._first_samples(_HEAD_RECORDS)
+        head = self._first_samples(HEAD_RECORDS)
         columns = {place: [cells[place] for cells in head if cells[place] not in _GAPS] for place in self._features}
         return [place for place, cells in columns.items() if self.number_format.at_once(cells) is not None]
 
@@ -434,7 +412,7 @@ class Csv(Source):
 
     def _whole(self, numbers: np.ndarray) -> list[list[str]]:
         """Those of some records that have the right number of cells."""
-        return [cells for cells in self._records(numbers) if len(cells) == self._width]
+        return [cells for cells in self._index.cells(numbers) if len(cells) == self._width]
 
     def _each_sample(self, rows: Indices) -> Iterator[list[str]]:
         """The cells of these samples, which are parsed in chunks."""
@@ -442,7 +420,7 @@ class Csv(Source):
 
     def _samples(self, rows: Indices) -> list[list[str]]:
         """The cells of these samples. Raises DataError with the line of one with a different number of cells."""
-        records = self._records(rows + self._first)
+        records = self._index.cells(rows + self._first)
         for row, cells in zip(rows, records, strict=True):
             if len(cells) != self._width and self._has_empty_rows and _is_empty(cells):
                 cells[:] = [""] * self._width
@@ -452,30 +430,6 @@ class Csv(Source):
                     f'expected; correct or remove this line: "{_shown(cells)}"'
                 )
         return records
-
-    def _records(self, numbers: np.ndarray) -> list[list[str]]:
-        """The cells of some records, including those above the first sample. Raises DataError with the line."""
-        try:
-            records = self._parse(numbers)
-            if len(records) == len(numbers):
-                return records
-        except (UnicodeDecodeError, csv.Error):
-            pass
-        for record in numbers:  # find the record
-            try:
-                self._parse(np.array([record]))
-            except UnicodeDecodeError:  # the file has changed since it was opened
-                raise DataError(f"{self._line(record)} is not UTF-8 text: {SAVE_AS_UTF_8}") from None
-            except csv.Error as error:
-                is_return = "new-line" in str(error)
-                problem = "a carriage return (CR) stands inside a value" if is_return else str(error)
-                raise DataError(f"{self._line(record)}: not readable as CSV: {problem}") from None
-        raise AssertionError("records that can be read one by one can be read together")
-
-    def _parse(self, numbers: np.ndarray) -> list[list[str]]:
-        text = io.StringIO(self._index.text(numbers).decode(), newline="\n")
-        reader = csv.reader(text, delimiter=self._delimiter, skipinitialspace=True, strict=True)
-        return [cells for cells in reader if cells or self._has_empty_rows]
 
     def _line(self, record: int) -> str:
         return f"{self.name}, line {self._index.line(int(record)):,}"

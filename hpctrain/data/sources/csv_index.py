@@ -1,13 +1,16 @@
-"""The positions of the records in a CSV file, found without parsing the file."""
+"""The positions of the records in a CSV file, found without parsing the file; and their cells."""
 
 from __future__ import annotations
 
 import csv
+import io
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 
 import numpy as np
 
+from hpctrain.base.text import SAVE_AS_UTF_8
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.catalog import Catalog, changed_file, note_progress
 from hpctrain.data.sources.files import release_pages
@@ -35,7 +38,7 @@ class CsvIndex:
         `row_width`: the number of columns, if empty rows are records too.
         """
         self._row_width = row_width
-        self._content, self._delimiter, self._name, self._skipped = content, delimiter, name, skipped
+        self._content, self.delimiter, self._name, self._skipped = content, delimiter, name, skipped
         self._latest: tuple[int, tuple[Indices, Indices, int]] | None = None
         self._offsets, self._bounds, self.has_blank_lines = catalog.get("blocks", self._find_blocks)
         if len(content) != self._offsets[-1]:
@@ -54,12 +57,12 @@ class CsvIndex:
         if not at_end:
             stop = int(self._spans(np.array([len(self) - 1]))[1][0]) if len(self) else 0
         skipped = self._skipped + line_of(self._content, start) - 1
-        return CsvIndex(self._content[start:stop], self._delimiter, self._name, skipped, catalog, width)
+        return CsvIndex(self._content[start:stop], self.delimiter, self._name, skipped, catalog, width)
 
     def blank_records(self) -> Indices:
         """The numbers of the records without a value. Reads the whole file."""
         parts = [
-            number + np.flatnonzero(_are_blank(self._content, starts, stops, self._delimiter))
+            number + np.flatnonzero(_are_blank(self._content, starts, stops, self.delimiter))
             for number, starts, stops in self._blocks_from(0)
         ]
         return np.concatenate([np.empty(0, np.int64), *parts])
@@ -76,6 +79,23 @@ class CsvIndex:
     def texts(self, records: Indices) -> Iterator[bytes]:
         """Each of the records with these ascending numbers."""
         return self._slices(*self._spans(records))
+
+    def cells(self, records: Indices) -> list[list[str]]:
+        """The cells of the records with these ascending numbers. Raises DataError with the line."""
+        with suppress(UnicodeDecodeError, csv.Error):
+            parsed = self._parse(records)
+            if len(parsed) == len(records):
+                return parsed
+        for record in records:  # find the record
+            try:
+                self._parse(np.array([record]))
+            except UnicodeDecodeError:  # the file has changed since it was opened
+                raise DataError(f"{self._name}, line {self.line(record):,} is not UTF-8: {SAVE_AS_UTF_8}") from None
+            except csv.Error as error:
+                is_return = "new-line" in str(error)
+                problem = "a carriage return (CR) stands inside a value" if is_return else str(error)
+                raise DataError(f"{self._name}, line {self.line(record):,}: not readable as CSV: {problem}") from None
+        raise AssertionError("records that can be read one by one can be read together")
 
     def head(self, first: int, most: int) -> np.ndarray:
         """The numbers of up to `most` records from number `first` on; fewer if they are very long."""
@@ -96,13 +116,13 @@ class CsvIndex:
 
     def count_closing(self, first: int, most: int) -> int:
         """How many delimiters, up to `most`, all records from number `first` on end with, ignoring blanks."""
-        blanks = np.frombuffer(b" \t\r\n".replace(self._delimiter.encode(), b""), np.uint8)
+        blanks = np.frombuffer(b" \t\r\n".replace(self.delimiter.encode(), b""), np.uint8)
         for _, _, last in self._blocks_from(first):
             for count in range(most):
                 last = last - 1
                 while (is_blank := np.isin(self._content[last], blanks)).any():
                     last = last - is_blank
-                if (self._content[last] != ord(self._delimiter)).any():
+                if (self._content[last] != ord(self.delimiter)).any():
                     most = count
                     break
             if not most:
@@ -115,6 +135,16 @@ class CsvIndex:
         Reads the file up to there, so use it only for messages.
         """
         return line_of(self._content, int(self._spans(np.array([record]))[0][0])) + self._skipped
+
+    def lines(self, records: Indices) -> list[int]:
+        """The line of each of these ascending records, in a file that is small."""
+        line_ends = np.flatnonzero(self._content == _NEWLINE)
+        return [self._skipped + 1 + int(count) for count in line_ends.searchsorted(self._spans(records)[0])]
+
+    def _parse(self, records: Indices) -> list[list[str]]:
+        text = io.StringIO(self.text(records).decode(), newline="\n")
+        reader = csv.reader(text, delimiter=self.delimiter, skipinitialspace=True, strict=True)
+        return [cells for cells in reader if cells or self._row_width]
 
     def _slices(self, starts: Indices, stops: Indices) -> Iterator[bytes]:
         return (self._content[start:stop].tobytes() for start, stop in zip(starts, stops, strict=True))
@@ -154,14 +184,14 @@ class CsvIndex:
         if (latest := self._latest) and latest[0] == offset:
             return latest[1]
         note_progress()
-        ends = _ends_outside_quotes(self._content[offset:], self._delimiter)
+        ends = _ends_outside_quotes(self._content[offset:], self.delimiter)
         stops = offset + ends if len(ends) else np.fromiter(self._ends_as_read(offset), np.int64)
         starts = np.concatenate([[offset], stops[:-1]])
-        is_full = ~_are_blank(self._content, starts, stops, self._delimiter)
+        is_full = ~_are_blank(self._content, starts, stops, self.delimiter)
         if self._row_width:
             for record in np.flatnonzero(~is_full):  # a blank line is a row only in a table of one column
                 line = self._content[starts[record] : stops[record]]
-                is_full[record] = self._row_width == 1 or ord(self._delimiter) in line
+                is_full[record] = self._row_width == 1 or ord(self.delimiter) in line
         found = starts[is_full], stops[is_full], int(stops[-1])
         release_pages(self._content[max(offset - _BLOCK_BYTES, 0) : offset])
         self._latest = offset, found
@@ -178,7 +208,7 @@ class CsvIndex:
                 yield str(line[0], "latin-1")
 
         try:
-            for _ in csv.reader(lines(), delimiter=self._delimiter, skipinitialspace=True, strict=True):
+            for _ in csv.reader(lines(), delimiter=self.delimiter, skipinitialspace=True, strict=True):
                 yield (end := read)
                 if end - offset >= _BLOCK_BYTES:
                     return

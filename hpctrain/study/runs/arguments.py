@@ -214,7 +214,7 @@ def _new_parser() -> Parser:
 
 def _imported(arguments: Sequence[str]) -> ImportedStudy:
     parser = Parser(f"{_PROGRAM} import", description="Make a study of the step times of any program.")
-    parser.add_argument("table", type=Path, metavar="TABLE", help="CSV, Markdown or aligned columns")
+    parser.add_argument("table", type=Path, metavar="TABLE", help="a CSV file in UTF-8")
     parser.add_argument("--out", type=Path, metavar="DIR", help="default: runs/<name>/study")
     parser.add_argument("--name", default="", help="of the program, for the report (default: that of the file)")
     parser.add_argument("--device", default="", help='on which it ran, e.g. "A100" (default: the column device)')
@@ -224,7 +224,6 @@ def _imported(arguments: Sequence[str]) -> ImportedStudy:
     parser.add_argument("--tokens-per-sample", type=positive, metavar="N", help="for rates of tokens")
     parser.add_argument("--samples-per-epoch", type=positive, metavar="N", help="for times of epochs")
     parser.add_argument("--column", action="append", default=[], metavar="OURS=THEIRS", help="what a header means")
-    parser.add_argument("--table", dest="number", type=positive, default=0, metavar="N", help="of several in the file")
     parser.add_argument("--decimal", choices=("point", "comma"), help="the decimal mark, if 1,234 is ambiguous")
     parser.add_argument("--mode", choices=("strong", "weak"), help="a series for each global batch, or batch per rank")
     given = parser.parse_args(arguments[1:])
@@ -233,7 +232,6 @@ def _imported(arguments: Sequence[str]) -> ImportedStudy:
     options = TableOptions(
         counts={name: getattr(given, name) for name in _LACKING_IN_TABLES if getattr(given, name)},
         columns=tuple(tuple(pair.split("=", 1)) for pair in given.column),
-        table=given.number,
         decimal={"point": ".", "comma": ","}.get(given.decimal, ""),
         mode=Scaling(given.mode) if given.mode else None,
     )

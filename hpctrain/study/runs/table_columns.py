@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from hpctrain.base.printable import shell_line
 from hpctrain.study.forecast import Scaling
-from hpctrain.study.runs.table_text import TextTable
+from hpctrain.study.runs.table_rows import TextTable
 from hpctrain.study.runs.table_words import MEANINGS, SECONDS, SPEEDS, meaning_of, number_and_unit, words_of
 
 _LABELS = ("variant", "device", "ignore")
@@ -22,14 +22,13 @@ class TableOptions:
 
     counts: Mapping[str, int] = field(default_factory=dict)
     columns: tuple[tuple[str, str], ...] = ()
-    table: int = 0
     decimal: str = ""
     mode: Scaling | None = None
 
 
 def plain_name(header: str) -> str:
-    """A header without its case and spacing."""
-    return re.sub(r"[\s-]+", "_", header.strip().lower())
+    """A header without its case, its spacing, and the # with which a line of names may begin."""
+    return re.sub(r"[\s-]+", "_", header.lstrip("# ").strip().lower())
 
 
 class Columns:

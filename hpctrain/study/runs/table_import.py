@@ -6,19 +6,19 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
-from itertools import pairwise
 from pathlib import Path
 
 from hpctrain.base.printable import one_line
+from hpctrain.data.sources.csv_numbers import NumberFormat
 from hpctrain.errors import DataError
 from hpctrain.job.limits import RANKS, RUNS, check_count
 from hpctrain.study.runs.table_columns import Columns, TableOptions, plain_name
-from hpctrain.study.runs.table_text import Rows, TextTable, read_tables
+from hpctrain.study.runs.table_rows import Rows, TextTable, read_table
 from hpctrain.study.runs.table_words import (
     MEANINGS,
     SPEEDS,
-    decimal_mark,
     meaning_of,
+    number_and_unit,
     span_of,
     speed_of,
     whole_number,
@@ -44,7 +44,7 @@ _MODE_OR_DATE = re.compile(r"(strong|weak)(.?scaling)?|ss|ws|both|(\d{4}-\d\d-\d
 
 def read_timings(path: Path, options: TableOptions, tell: Callable[[str], None]) -> tuple[Timing, ...]:
     """`tell` gets lines that say how the table is read. Raises InputError, which names the row or a flag."""
-    table = _chosen_table(path, options)
+    table = read_table(path)
     check_count(len(table.rows), RUNS, f"rows in {path}")
     table = replace(table, header=[*table.header, "(subheading)"], rows=_rows_of_runs(path, table))
     try:
@@ -52,7 +52,7 @@ def read_timings(path: Path, options: TableOptions, tell: Callable[[str], None])
     except ValueError as error:
         raise DataError(f"{path}: {error}") from None
     speed = columns.used[columns.speed]
-    decimal = options.decimal or decimal_mark(columns.cells(speed)) or ("" if table.separator == ";" else ".")
+    decimal = options.decimal or _decimal_mark(columns.cells(speed), table.delimiter)
     outcomes = [speed, *(column for column, name in enumerate(table.header) if name.lower() in ("status", "state"))]
     timings = {}
     for number, cells in table.rows.items():
@@ -81,19 +81,11 @@ def read_timings(path: Path, options: TableOptions, tell: Callable[[str], None])
     return tuple(timings.values())
 
 
-def _chosen_table(path: Path, options: TableOptions) -> TextTable:
-    named = {plain_name(theirs) for _, theirs in options.columns}
-    tables = dict(enumerate(read_tables(path, lambda name: plain_name(name) in named or bool(meaning_of(name))), 1))
-    if not tables:
-        raise DataError(f"{path} has no table: it needs a header such as gpus,global_batch,step_seconds, and rows")
-    if options.table in tables:
-        return tables[options.table]
-    fitting = [number for number, table in tables.items() if named <= {*map(plain_name, table.header)}] or [*tables]
-    sized = [number for number in fitting if {"ranks", "nodes"} & {*map(meaning_of, tables[number].header)}] or fitting
-    if len(sized) == 1 and not options.table:
-        return tables[sized[0]]
-    choices = (f"--table {n} (line {tables[n].line}): {', '.join(tables[n].header):.120}" for n in sized)
-    raise DataError("\n  ".join([f"{path}: choose one of its tables", *choices]))
+def _decimal_mark(cells: Iterable[str], delimiter: str) -> str:
+    """Empty if no number shows it and the file has semicolons, as files with decimal commas do."""
+    if found := NumberFormat.shown_by(number_and_unit(cell)[0] for cell in cells):
+        return found.decimal
+    return "" if delimiter == ";" else "."
 
 
 def _rows_of_runs(path: Path, table: TextTable) -> Rows:
@@ -107,7 +99,7 @@ def _rows_of_runs(path: Path, table: TextTable) -> Rows:
             continue
         if not any(re.match(r"\W?\d", cell) for cell in filled) and (len(filled) == 1 or len(cells) != width):
             subheading = " ".join(filled)
-        elif any(cells[width:]) or (len(cells) < width and not table.separator and not _FAILED.search(cells[-1])):
+        elif any(cells[width:]):
             raise DataError(
                 f"{path}, row {number}: it has {len(cells)} cells, and the header {width}: write numbers with a "
                 "decimal point and without commas, and - for an empty cell"
@@ -197,13 +189,12 @@ def _name_series(timings: dict[int, Timing], table: TextTable, columns: Columns)
 
 
 def _merged_cells(table: TextTable, column: int) -> dict[int, str]:
-    """A cell counts for the empty ones below it in Markdown, and elsewhere if it is the first and only one."""
+    """A first cell with only empty ones below it counts for all rows: a spreadsheet saves merged cells so."""
     cells = {number: row[column] for number, row in table.rows.items()}
-    may_be_merged = table.separator == "|" or not any([*cells.values()][1:])
-    if may_be_merged and words_of(table.header[column]) != "variant":
-        for above, number in pairwise(table.rows):
-            cells[number] = cells[number] or cells[above]
-    return cells
+    first, *below = cells.values()
+    if any(below) or words_of(table.header[column]) == "variant":
+        return cells
+    return dict.fromkeys(cells, first)
 
 
 def _restates_size(cells: Mapping[int, str], timings: Mapping[int, Timing], *, is_data: bool) -> bool:

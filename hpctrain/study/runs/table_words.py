@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+
+from hpctrain.data.sources.csv_numbers import NumberFormat, as_plain, is_ambiguous
 
 _SYNONYMS = {
     "rank": "ranks|gpus?|ngpus?|gcds?|devices?|process(es)?|n?procs|world",
@@ -94,15 +95,6 @@ def whole_number(name: str, cell: str) -> int:
     return int(number)
 
 
-def decimal_mark(cells: Sequence[str]) -> str:
-    """The mark of the first number that shows it, unlike 1,234; else empty."""
-    for cell in cells:
-        digits = number_and_unit(cell)[0]
-        if (mark := re.search(r"[.,](?=[^.,]*$)", digits)) and not _GROUPED.fullmatch(digits):
-            return mark[0]
-    return ""
-
-
 def span_of(kind: str, header: str) -> float:
     """The steps or epochs that a time is of, as in "min per 1k steps", or the seconds of a rate. Raises ValueError."""
     words = words_of(re.sub(r"(?<=\d)[,' ](?=\d{3})", "", header))
@@ -140,16 +132,12 @@ def speed_of(kind: str, cell: str, header: str, decimal: str) -> float:
     factor = factors.get(next(named, ""), 1.0)
     # A step takes no thousands of seconds, so there "1,234" has a decimal comma.
     is_small = kind.startswith("step") and factor >= 1
-    if re.fullmatch(r"[1-9]\d{0,2}[.,]\d{3}", digits):
-        if not (decimal or is_small):
-            raise ValueError(f'"{cell}" may be thousands or not: add --decimal point, or --decimal comma')
-        mark = digits[-4] if is_small else decimal
-    else:
-        mark = decimal_mark([digits])
-    whole, _, fraction = digits.partition(mark or "?")
-    if _GROUPED.fullmatch(whole):
-        whole = re.sub(r"\D", "", whole)
-    return factor * _float(f"{whole}.{fraction}".removesuffix("."))
+    if not is_ambiguous(digits):
+        return factor * _float(as_plain(digits))
+    if not (decimal or is_small):
+        raise ValueError(f'"{cell}" may be thousands or not: add --decimal point, or --decimal comma')
+    mark = ("," if "," in digits else ".") if is_small else decimal
+    return factor * NumberFormat(mark, is_grouped=True).number(digits)
 
 
 def _float(digits: str) -> float:

@@ -52,7 +52,7 @@ def ask(line):
     ("text", "encoding"),
     [
         (CLEAN.replace("\n", "\r\n"), "utf-8-sig"),
-        (CLEAN.replace(",", "\t"), "utf-16"),
+        (CLEAN.replace(",", "\t"), "utf-8"),
         (CLEAN.replace(",", ";").replace(".", ",").replace("1024", "1.024"), "utf-8"),
         (f'Our runs, May\n\n{HEADER}8,4,512,1.5\n,,,\n{HEADER}# again\n16.0, 4,"1,024",175e-2', "utf-8"),
         ("Step seconds,note,Global batch,Ranks per node,RANKS\n1.5,é,512,4,8\n1.75,,1024,4,16\n", "utf-8"),
@@ -60,6 +60,12 @@ def ask(line):
 )
 def test_a_table_as_people_save_it_gives_the_clean_result(text, encoding):
     assert read_timings(table(text, encoding)) == (Timing(8, 4, 512, 1.5), Timing(16, 4, 1024, 1.75))
+
+
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-16"])
+def test_a_table_must_be_in_utf_8(encoding):
+    with pytest.raises(InputError, match=r"t.csv, line 1 is not UTF-8 text: save the file as UTF-8$"):
+        read_timings(table(f"Läufe\n{CLEAN}", encoding))
 
 
 @pytest.mark.parametrize(
@@ -83,17 +89,12 @@ def test_a_bad_row_is_named_and_nothing_is_written(row, message):
     assert not Path("s").exists()
 
 
-README = """# Results, on nodes | GPUs
+PUBLISHED = """Results, on our cluster
 
-| option | meaning |
-| --- | --- |
-| `--fast` | skips checks |
-
-| **Nodes** | # GPUs | GBS | Step time[^1] | MFU |
-|--:|--:|:-:|---|---|
-| 1 | 4 | - | OOM | - |
-| [2](logs/2.txt) | 8 | 512 | **1.50s** | 41% |
-| 4 | 16 | 1,024 | 1,750 ms<sup>2</sup> | 35% |
+Nodes,# GPUs,GBS,Step time,MFU
+1,4,-,OOM,-
+2,8,512,1.50s,41%
+4,16,"1,024","1,750 ms",35%
 
 Measured in 2 days.
 """
@@ -103,7 +104,7 @@ WEAK = "--ranks-per-node 4 --batch-per-rank 64"
 @pytest.mark.parametrize(
     ("text", "flags"),
     [
-        (README, ""),
+        (PUBLISHED, "--column 'ranks=# GPUs'"),
         ("gpus,s per 1000 steps\n8,1500\n16,1750", f"{WEAK} --column step_seconds=s_per_1000_steps"),
         (
             "gpus,nodes,tokens,s/it\n8,2,5120,1.5\n16,4,10240,1.75",
@@ -115,13 +116,12 @@ WEAK = "--ranks-per-node 4 --batch-per-rank 64"
         ),
         (CLEAN.replace("1024", "1.024k"), ""),
         (CLEAN.replace("512", "512 and 512") + "Total,8,1536,3.25", ""),
-        (README.replace("1.50", "9") + README, "--table 4"),
-        ("Our GPUs and nodes\n\n# GPUs  time per step\n------  ---\n     8  1.5 s\n    16  1.75 s\n\nThe end", WEAK),
-        ("a | b\n-|-\nc | d\n```\nnodes ViT-H\n2 1.5\n4 1.75\n```\nIn 2 days.", f"{WEAK} --column step_seconds=ViT-H"),
-        ("nodes s/it\n2 1.5\n4 1.75\n8 N/A\n", WEAK),
+        ("Our GPUs and nodes\n\n# GPUs\ttime per step\n8\t1.5 s\n16\t1.75 s\n\nThe end", WEAK),
+        ("# measured in May\n# GPUs,s/it\n8,1.5\n16,1.75", f"{WEAK} --column 'ranks=# GPUs'"),
+        ("nodes|ViT-H\n2|1.5\n4|1.75\nIn 2 days.", f"{WEAK} --column step_seconds=ViT-H"),
+        ("sep=;\nnodes;s/it\n2;1,5\n4;1,75\n8;N/A\n", WEAK),
         ("nodes,GPUs/node,batch size per GPU,step_s,status\n2,4,64,1.5,ok\n4,4,64,1.75,ok\n8,4,64,9,FAILED", ""),
         ("cards,t (ms)\n8,1500\n16,1750", f"{WEAK} --column gpus=cards --column 'step_seconds=t (ms)'"),
-        ("|| 8x H100 GPUs (GBS=512) | 16 GPUs (GBS=1024)\n|-|-|-\n| step time (s) | 1.5 | 1.75", "--ranks-per-node 4"),
     ],
 )
 def test_a_table_as_people_publish_it_gives_the_clean_result(text, flags):
@@ -190,10 +190,12 @@ def test_each_flag_that_a_refusal_offers_settles_it(header, row, readings):
         (CLEAN.replace("global_batch", "batch"), "--global-batch 512", "ambiguous"),
         (CLEAN.replace("step_seconds", "TFLOP/s"), "", "lacks a known time or rate"),
         (CLEAN, "--column ranks=cards", 'called "cards"'),
-        (README, "--ranks-per-node 8", "8 ranks are not 2 nodes of 8"),
-        (README.replace("| 8 |", "| 2*4 |"), "", "whole number"),
-        (README * 2, "", r"--table 2 \(line 7\).*\n  --table 4"),
-        ("gpus  step_s  loss\n8  1.5  3\n16       2\n", WEAK, "row 3: it has 2 cells"),
+        (PUBLISHED, "--ranks-per-node 8", "8 ranks are not 2 nodes of 8"),
+        (PUBLISHED.replace(",8,", ",2*4,"), "", "whole number"),
+        ("Results\n\n| gpus | s/it |\n| --: | --- |\n| 8 | 1.5 |\n", WEAK, "Markdown, which is not read: save .* CSV"),
+        ("gpus  step_s\n8  1.5\n16  2\n", WEAK, r'line 1 \("gpus  step_s"\) is no header of a CSV table'),
+        ("\n", WEAK, "t.csv is empty"),
+        (HEADER, "", "no row below its header"),
     ],
 )
 def test_contradictions_and_doubts_are_refused(text, flags, message):
@@ -205,7 +207,7 @@ def test_contradictions_and_doubts_are_refused(text, flags, message):
     ("header", "cells", "flags", "variants"),
     [
         ("precision", "a a b b", "", "a,a,b,b"),
-        ("kernel", "a  b ", "", "a,a,b,b"),
+        ("kernel", "a a b b", "", "a,a,b,b"),
         ("zero", "1 1 3 3", "", "zero 1,zero 1,zero 3,zero 3"),
         ("precision", "a a b b", "--column ignore=precision", ",,,"),
         ("size", "1B 1B 7B 7B", "", "1B,1B,7B,7B"),
@@ -216,8 +218,8 @@ def test_contradictions_and_doubts_are_refused(text, flags, message):
     ],
 )
 def test_settings_tell_series_apart_and_each_column_is_named(header, cells, flags, variants, capsys):
-    rows = "|{}|4|1|\n|{}|8|2|\n|{}|4|3|\n|{}|8|4|\n".format(*cells.split(" "))
-    timings = read_timings(table(f"|{header}|gpus|s/it|\n|-|-|-|\n{rows}"), f"{WEAK} {flags}")
+    rows = "{},4,1\n{},8,2\n{},4,3\n{},8,4\n".format(*cells.split(" "))
+    timings = read_timings(table(f"{header},gpus,s/it\n{rows}"), f"{WEAK} {flags}")
     assert ",".join(timing.variant for timing in timings) == variants
     said = capsys.readouterr().out
     assert header in said
@@ -333,7 +335,7 @@ def test_a_level_throughput_is_queried_and_the_offered_flag_settles_it(text, fla
 
 
 def test_a_log_of_steps_is_refused_before_it_is_parsed():
-    with pytest.raises(InputError, match="has 1,000,001 lines of text, but a table has at most 10,000 rows"):
+    with pytest.raises(InputError, match="has 1,000,000 rows, but at most 10,000 are read"):
         imported(HEADER + "8,4,512,1.5\n" * 10**6)
 
 
