@@ -25,9 +25,10 @@ class TextError(ValueError):
     """A file cannot be decoded. The message begins with the line, and the reader adds the name of the file."""
 
 
-def not_text(line: int, encoding: str, advice: str) -> TextError:
-    """The error for a line that is not in this encoding; an empty one is UTF-8."""
-    return TextError(f"line {line:,} is not {encoding.removesuffix('-sig').upper() or 'UTF-8'} text: {advice}")
+def not_text(line: int, codec: str, advice: str, *, has_nul: bool = False) -> TextError:
+    """The error for a line that is not in this encoding."""
+    sign = " (it has a NUL byte)" if has_nul else ""
+    return TextError(f"line {line:,} is not {codec.removesuffix('-sig').upper()} text{sign}: {advice}")
 
 
 def codec_for(head: bytes, encoding: str) -> str:
@@ -46,7 +47,7 @@ def decode(content: bytes, codec: str = "utf-8-sig", advice: str = SAVE_AS_UTF_8
         line = error.object[: error.start].decode(codec, "replace").count("\n") + 1
         raise not_text(line, codec, advice) from None
     if found := _NO_TEXT.search(text):
-        raise not_text(text.count("\n", 0, found.start()) + 1, codec, advice)
+        raise not_text(text.count("\n", 0, found.start()) + 1, codec, advice, has_nul=found[0] == "\0")
     return text
 
 
@@ -71,7 +72,7 @@ def decode_lines(file: io.BufferedReader, encoding: str, newline: str | None = N
         try:
             for number, line in enumerate(text, 1):
                 if "\0" in line or (not line.isascii() and _NO_TEXT.search(line)):
-                    raise not_text(number, codec, SET_ENCODING)
+                    raise not_text(number, codec, SET_ENCODING, has_nul="\0" in line)
                 yield line.removeprefix("\ufeff")  # where files were joined
         except UnicodeError:  # UTF-16 and UTF-32 cannot escape every byte; the decoder reads some lines ahead
             raise not_text(number + 1, codec, SET_ENCODING) from None

@@ -66,6 +66,8 @@ class CorpusRecord:
         """Raises DataError if it is missing or null."""
         if fields.get(name) is None:
             found = "it is null" if name in fields else f"it has {', '.join(map(str, fields)) or 'none':.200}"
+            if name not in fields and fields.get("") is not None:  # a spreadsheet pads a title with empty cells
+                found += "; a column has no name, so the first line may be a title: remove that"
             raise DataError(f'{self.place} has no field "{name}" ({found}): correct the file, or set {setting}')
         return fields[name]
 
@@ -359,7 +361,10 @@ def _csv(
         yield from empty_rows
         empty_rows.clear()
         if len(row) != len(names):
-            raise DataError(f"{place} has {len(row)} values, but the first line has {len(names)} names")
+            raise DataError(
+                f"{place} has {len(row)} values, but the first line has {len(names)} names: remove any title above "
+                "the names, and put quotes around values that contain the delimiter"
+            )
         if marked := [column for column in quoted if row[column] and is_missing(row[column])]:
             for column, cell in enumerate(stored_cells(text, delimiter)):
                 if column in marked and is_missing(cell):

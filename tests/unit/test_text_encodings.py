@@ -58,11 +58,18 @@ def test_another_encoding_is_refused_alike(
 ) -> None:
     path = tmp_path / "data"
     path.write_bytes(f"text\n{text}\n".encode(encoding))
-    message = f'data, {problem} text: set data.encoding, .*"cp1252".*"utf-16"'
+    message = f'data, {problem} text.*: set data.encoding, .*"cp1252".*"utf-16"'
     with pytest.raises(DataError, match=message):
         list(blocks_of("csv", [path], by_line=True, encoding=setting))
     with pytest.raises(DataError, match=message):
         read_content(path, setting, Catalog())
+
+
+def test_a_nul_in_a_corpus_is_named(tmp_path: Path) -> None:
+    path = tmp_path / "data"
+    path.write_bytes(b"one\ntwo\0\n")
+    with pytest.raises(DataError, match=r"line 2 is not UTF-8 text \(it has a NUL byte\)"):
+        list(blocks_of("text", [path], by_line=True))
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
@@ -83,7 +90,7 @@ def test_settings_and_keys_must_be_in_utf_8(encoding: str, tmp_path: Path) -> No
     path = tmp_path / "a.toml"
     path.write_bytes("# Größe\n".encode(encoding))
     for read in (load_job, text_for_script, load_site):
-        with pytest.raises(InputError, match=r"line 1 is not UTF-8 text: save the file as UTF-8$"):
+        with pytest.raises(InputError, match=r"line 1 is not UTF-8 text.*: save the file as UTF-8$"):
             read(str(path))
     path.chmod(0o600)
     with pytest.raises(InputError, match="digits in UTF-8"):

@@ -58,7 +58,7 @@ def read_content(
             text = text[3:]
         # Exports may have a NUL in a cell. One in the first line, or just after it, is half a character of UTF-16.
         if re.match(rb"[^\n]*\n?\0", text[:_HEAD_BYTES].tobytes()):
-            raise not_text(1, codec, advice)
+            raise not_text(1, codec, advice, has_nul=True)
         if is_utf_8 and (position := catalog.get("not UTF-8", lambda: _first_invalid(text))) is not None:
             raise not_text(line_of(text, position), codec, advice)
     except TextError as error:

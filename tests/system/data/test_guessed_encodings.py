@@ -37,7 +37,7 @@ def test_the_setting_gives_the_bits_of_the_same_table_in_utf_8(encoding, launch,
     for command in (evaluate, predict, resume):
         refused = launch("python", "-m", "hpctrain", *command, cwd=stored)
         assert refused.returncode == 2
-        for words in (f"{table}, line 1 is not UTF-8 text: set data.encoding", f'"{encoding}"', "a guessed encoding"):
+        for words in (f"{table}, line 1 is not UTF-8 text", "set data.encoding", f'"{encoding}"', "a guessed encoding"):
             assert words in refused.stderr
 
     # The checkpoint has a fingerprint of the samples that 0.7.0 read, and a resume refuses other samples.

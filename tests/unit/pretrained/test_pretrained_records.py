@@ -45,6 +45,13 @@ def test_forms_of_a_file(tmp_path, source, content):
     assert read(source, tmp_path / "a", content) == RECORDS
 
 
+@pytest.mark.parametrize("title", ["Reviews", "Reviews,"])
+def test_a_title_above_the_names_is_suspected(tmp_path, title):
+    (tmp_path / "a").write_text(f"{title}\ntext,label\ngood,1\n")
+    with pytest.raises(DataError, match="title"):
+        [row.field(row.fields(), "text", "data.text") for row in next(blocks_of("csv", [tmp_path / "a"], by_line=True))]
+
+
 def test_parquet(tmp_path):
     import pyarrow.parquet
 

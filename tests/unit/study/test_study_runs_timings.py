@@ -64,7 +64,7 @@ def test_a_table_as_people_save_it_gives_the_clean_result(text, encoding):
 
 @pytest.mark.parametrize("encoding", ["cp1252", "utf-16"])
 def test_a_table_must_be_in_utf_8(encoding):
-    with pytest.raises(InputError, match=r"t.csv, line 1 is not UTF-8 text: save the file as UTF-8$"):
+    with pytest.raises(InputError, match=r"t.csv, line 1 is not UTF-8 text.*: save the file as UTF-8$"):
         read_timings(table(f"Läufe\n{CLEAN}", encoding))
 
 
