@@ -275,7 +275,7 @@ FEATURES = {
 FURTHER_STORIES = ("test_lost_names.py::test_closing_the_last_model_restores_torch",)
 
 # CI also runs the quick tests of these files, which open what the releases have stored.
-STORED_RUNS = ("checkpoint/test_releases.py",)
+STORED_RUNS = ("checkpoint/test_releases.py", "checkpoint/test_released_models.py")
 NOT_IN_STORIES = {"nfs": "needs User-Mode Linux", "gpu": "runs in make test-older-torch"}
 
 

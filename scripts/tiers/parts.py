@@ -33,7 +33,7 @@ Parts = dict[str, list[Command]]
 EMULATOR = TESTS / "without_gpu" / "cuda_emulator"
 CUPY_ON_HOST = TESTS / "without_gpu" / "cupy_on_host" / "autoload"
 ONE_THREAD = "env OMP_NUM_THREADS=1"
-SLOWEST = "--durations 10"
+SLOWEST = "--durations 25"
 WORLDS = f"-m pytest --ranks 4 --all-worlds {SLOWEST}"
 
 UNIT = f"{ONE_THREAD} python -m pytest -n auto --maxprocesses 8 --dist worksteal -rfEs {SLOWEST}"
