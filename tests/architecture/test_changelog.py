@@ -31,5 +31,7 @@ def test_each_release_has_each_heading_once(releases: dict[str, str]) -> None:
     """A merge that keeps both sides repeats them."""
     for name, text in releases.items():
         headings = re.findall(r"^###+ (.*)$", text, re.MULTILINE)
-        expected = [heading for heading in ("Added", "Changed", "Deprecated", "Removed", "Fixed") if heading in headings]
+        expected = [
+            heading for heading in ("Added", "Changed", "Deprecated", "Removed", "Fixed") if heading in headings
+        ]
         assert headings == expected, f"CHANGELOG.md, {name}"
