@@ -39,14 +39,14 @@ def codec_for(head: bytes, encoding: str) -> str:
     return "utf-8-sig" if encoding in ("", "utf-8") or head.startswith(codecs.BOM_UTF8) else encoding
 
 
-def decode(content: bytes, codec: str = "utf-8-sig", advice: str = SAVE_AS_UTF_8) -> str:
+def decode(content: bytes, codec: str = "utf-8-sig", advice: str = SAVE_AS_UTF_8, *, allows_nul: bool = False) -> str:
     """The text of a whole file. Raises TextError, which ends with the advice."""
     try:
         text = content.decode(codec)
     except UnicodeDecodeError as error:
         line = error.object[: error.start].decode(codec, "replace").count("\n") + 1
         raise not_text(line, codec, advice) from None
-    if found := _NO_TEXT.search(text):
+    if found := _NO_TEXT.search(text.replace("\0", " ") if allows_nul else text):
         raise not_text(text.count("\n", 0, found.start()) + 1, codec, advice, has_nul=found[0] == "\0")
     return text
 

@@ -90,7 +90,8 @@ class PredictionFolder:
         if before.get("weights") != record["weights"]:
             weights = f"step {before['step']} of {before.get('run')}"
             raise InputError(f"{made} other weights ({weights}). Unless the run has kept that checkpoint, {_ADVICE}")
-        if before.get("options") != record["options"]:
+        without_encoding = " ".join(word for word in record["options"].split(" ") if "data.encoding=" not in word)
+        if before.get("options") not in (record["options"], without_encoding):  # earlier parts may have guessed it
             raise InputError(f"{made} other options ({before.get('options') or 'none'}): {_ADVICE}")
         could_go_on = before.get("samples") == record["samples"] and not self.is_complete
         if not _is_same_content(before, record) and not (could_go_on and self.accepts_changes):

@@ -17,11 +17,11 @@ from typing import Any
 FORMAT = 2
 READ_FORMATS = (None, 1, FORMAT)
 LOST_COMPAT, LOST_PARTITION = "run.compat", "data.legacy_partition"
-MIXED_ROWS = (
+OTHER_ROWS = (
     "the ranks now get mixed rows of the table, and no longer one range of rows each (data.legacy_partition). The "
-    "batches stay the same, but results change with BatchNorm, compression or an approximate strategy. For ranges of "
-    "rows, set data.partition=range"
+    "batches stay the same, but results change with BatchNorm, compression or an approximate strategy"
 )
+MIXED_ROWS = f"{OTHER_ROWS}. For ranges of rows, set data.partition=range"
 
 _TUNED_WITH_OLD_RECORDS = ("causal_lm", "text_classification", "image_classification")
 _SINCE_0_2 = (
@@ -48,6 +48,11 @@ def migrated(stored: Mapping[str, Any]) -> dict[str, Any]:
 def is_removed(name: str) -> bool:
     """Whether "section.key" is a setting of format 1 that format 2 does not have."""
     return name == LOST_COMPAT or name.startswith("data.legacy_")
+
+
+def may_be_guessed(name: str, recorded: object) -> bool:
+    """Whether a recorded value stands for any that is given now: up to 0.7.0, an empty encoding was guessed."""
+    return name == "data.encoding" and not recorded
 
 
 def _to_format_1(stored: Mapping[str, Any]) -> dict[str, Any]:

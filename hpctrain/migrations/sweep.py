@@ -11,10 +11,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from hpctrain.migrations.job import LOST_PARTITION, MIXED_ROWS, is_removed
+from hpctrain.migrations.job import LOST_PARTITION, OTHER_ROWS, is_removed
 
 FORMAT = 2
 READ_FORMATS = (1, FORMAT)
+MIXED_ROWS = f"in further runs, {OTHER_ROWS}. In those cases, repeat the whole sweep with another --out"
 
 
 def migrated(stored: Mapping[str, Any]) -> dict[str, Any]:

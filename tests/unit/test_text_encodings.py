@@ -65,6 +65,13 @@ def test_another_encoding_is_refused_alike(
         read_content(path, setting, Catalog())
 
 
+@pytest.mark.parametrize("setting", ["", "cp1252"])
+def test_a_cell_of_a_table_may_have_a_nul(tmp_path: Path, setting: str) -> None:
+    content = b"a,b\n1,x\n2,y\0\n"
+    (tmp_path / "data").write_bytes(content)
+    assert read_content(tmp_path / "data", setting, Catalog()).text.tobytes() == content
+
+
 def test_a_nul_in_a_corpus_is_named(tmp_path: Path) -> None:
     path = tmp_path / "data"
     path.write_bytes(b"one\ntwo\0\n")

@@ -52,7 +52,7 @@ def read_content(
         if not codec.startswith(("utf-16", "utf-32")):  # these may look like binary data
             check_format(path, text, "csv")
         if not is_utf_8:
-            text = np.frombuffer(decode(text.tobytes(), codec, advice).encode(), np.uint8)
+            text = np.frombuffer(decode(text.tobytes(), codec, advice, allows_nul=True).encode(), np.uint8)
             how.append(f"in {codec.upper()}")
         if text[:3].tobytes() == codecs.BOM_UTF8:
             text = text[3:]

@@ -38,6 +38,8 @@ def read_table(path: Path) -> TextTable:
     """The table without its title, its empty rows and its comments. Raises DataError."""
     options = SourceOptions(str(path))
     with reading(str(path)):
+        if path.is_fifo():
+            raise DataError(f"{path} is a pipe: write the table to a file")
         if path.stat().st_size > _MOST_BYTES:
             raise DataError(f"{path} has more than {_MOST_BYTES:,} bytes: {_ONE_ROW_FOR_EACH_RUN}")
         text = read_content(path, "", options.catalog, advice=SAVE_AS_UTF_8).text

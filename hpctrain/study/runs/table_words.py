@@ -76,7 +76,9 @@ def number_and_unit(cell: str) -> tuple[str, str]:
     cell = re.sub(r"(?<=[^\W\d]) ?(±|\+/?-).*", "", cell)  # the spread has a unit of its own
     cell = re.sub(r"^(\d+) and \1$", r"\1", cell)  # one figure for each of two precisions
     parts = _QUANTITY.fullmatch(" ".join(_REMARK.sub("", cell).split()))
-    return (parts[1], parts[2] or "") if parts else ("", "")
+    if not parts:
+        return "", ""
+    return re.sub("[' ]", "", parts[1]), parts[2] or ""  # so the comma of "1 900,123" cannot separate thousands too
 
 
 def whole_number(name: str, cell: str) -> int:

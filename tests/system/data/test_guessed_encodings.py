@@ -42,3 +42,22 @@ def test_the_setting_gives_the_bits_of_the_same_table_in_utf_8(encoding, launch,
 
     # The checkpoint has a fingerprint of the samples that 0.7.0 read, and a resume refuses other samples.
     assert results(stored, f"data.encoding={encoding}") == results(converted)
+
+
+def test_a_sweep_a_study_and_predictions_go_on_with_the_setting(launch, tmp_path):
+    """They have recorded no encoding, like those that guessed it."""
+    (tmp_path / "t.csv").write_text("x,y\n" + "".join(f"{row % 7},{row % 2}\n" for row in range(200)))
+    job = "data.source=csv data.path=t.csv model.kind=mlp model.engine=numpy run.curves=false"
+    (tmp_path / "job.toml").write_text("")
+    commands = (
+        f"sweep job.toml {job} training.epochs=1 {{}} --over optimizer.lr=0.1 --ranks 1 --launcher local --out sweep",
+        f"study job.toml {job} {{}} --ranks 1 --steps 12 --repeats 1 --out study",
+        "predict {run} {} --data t.csv --out predictions",
+    )
+    for command in commands:
+        for setting in ("", "data.encoding=cp1252"):
+            run = next(tmp_path.glob("sweep/runs/*"), None)
+            done = launch("python", "-m", "hpctrain", *command.format(setting, run=run).split(), cwd=tmp_path)
+            assert done.returncode == 0, done.stderr
+            assert "other settings" not in done.stdout
+    assert len([*tmp_path.glob("sweep/runs/*")]) == 1

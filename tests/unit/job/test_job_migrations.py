@@ -64,7 +64,7 @@ def test_a_sweep_says_if_its_further_runs_get_other_rows(keys, settings, has_not
     stored = {**json.loads((FORMAT_2 / "sweep.json").read_text()), "format": 1, **keys}
     stored["runs"][0]["settings"] |= settings
     content = sweep.migrated(stored)
-    assert content["differences"] == ([job.MIXED_ROWS] if has_note else [])
+    assert content["differences"] == ([sweep.MIXED_ROWS] if has_note else [])
     assert "data.legacy_partition" not in content["runs"][0]["settings"]
 
 

@@ -1,6 +1,7 @@
 """What a start says about packaged settings, and about the settings that a stored run has lost."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -73,3 +74,10 @@ def test_a_new_run_has_no_earlier_readers_and_cannot_ask_for_them(commands):
 def test_the_removed_variable_gets_a_note():
     assert "no longer has an effect" in notes_on_compat({"HPCTRAIN_COMPAT": "0.1"})[0]
     assert not notes_on_compat({"HPCTRAIN_COMPAT": ""})
+
+
+def test_a_checkpoint_without_its_run_may_name_its_readers(commands):
+    stored_run(commands, data={"legacy_files": True})
+    shutil.copytree("run/checkpoints/step-00000002", "alone")
+    loaded = load_continued("job.toml", ["run.dir=other", "run.resume=alone", "data.earlier_readers=[files]"])
+    assert loaded.job.data.earlier_readers == ["files"]
