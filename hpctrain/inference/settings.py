@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from codecs import getincrementaldecoder
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -91,6 +93,12 @@ def restored_job(record: JobRecord, settings: Sequence[str], path: str) -> Job:
         readers = recorded.get("data.earlier_readers")
         if isinstance(readers, list):
             recorded["data.earlier_readers"] = [reader for reader in readers if reader != "records"]
+    encoding = str(recorded.get("data.encoding") or "utf-8")
+    if path and encoding != "utf-8" and "data.encoding" not in map(_name_in, settings) and _has_utf_8(Path(path)):
+        raise SettingsError(
+            f"the run has read {encoding}, but {path} is valid UTF-8: add data.encoding=utf-8, or else "
+            f"data.encoding={encoding}"
+        )
     recorded.pop("data.drop_last", None)  # new data may be fewer than a batch
     recorded.pop("data.partition", None)  # it belongs to the mesh of training
     given = JobSource(None, settings, is_empty=True)
@@ -104,3 +112,11 @@ def restored_job(record: JobRecord, settings: Sequence[str], path: str) -> Job:
         job = job.model_copy(update={"data": job.data.model_copy(update={"chat_template": template})})
     access = {"private": record.access.private, "group": record.access.group}
     return job.model_copy(update={"run": job.run.model_copy(update=access)})
+
+
+def _has_utf_8(path: Path) -> bool:
+    """Whether a file begins with UTF-8 beyond ASCII, which another encoding would turn into other words."""
+    with suppress(OSError, UnicodeDecodeError), path.open("rb") as file:
+        text = getincrementaldecoder("utf-8")().decode(file.read(2**20))
+        return not (text.isascii() or text.startswith("\ufeff"))  # readers obey that mark
+    return False

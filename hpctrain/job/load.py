@@ -25,6 +25,7 @@ from hpctrain.job.problem import Problem, settings_error
 from hpctrain.job.sections.section import Section
 from hpctrain.job.settings import Job, Parallel
 from hpctrain.job.source import JobSource, Tables
+from hpctrain.migrations.job import is_removed
 
 S = TypeVar("S", bound=Section)
 
@@ -120,6 +121,8 @@ def _no_section(section: str, table: Any) -> str:
 
 
 def _no_setting(section: str, key: str) -> str:
+    if is_removed(f"{section}.{key}"):
+        return f"unknown setting {section}.{key}: it has been removed, and CHANGELOG.md says what to do instead"
     names = ", ".join(listed_fields(section))
     meant = nearest_setting(section, key)
     return f"unknown setting {section}.{key}{_did_you_mean(meant)}; settings of [{section}]: {names}"

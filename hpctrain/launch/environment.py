@@ -447,12 +447,12 @@ def has_allocator_settings(environ: Mapping[str, str] = os.environ) -> bool:
     return any(f"MALLOC_{name.upper()}_" in environ or f"glibc.malloc.{name}=" in tunables for name in names)
 
 
-def refuse_local_parts(environ: Mapping[str, str] = os.environ) -> None:
+def refuse_local_parts(argument: object, environ: Mapping[str, str] = os.environ) -> None:
     """Raise SettingsError for a loop that expects its rank's part of a model: its sums over ranks would be wrong."""
-    if environ.get(_PARTS) == "local":
+    if (argument or environ.get(_PARTS)) == "local":
         raise SettingsError(
-            f"{_PARTS}=local is not supported: a loop sees the whole model on each rank. Remove the loop's sums of "
-            "parameter counts and norms over ranks, and unset the variable"
+            f"{'parts' if argument else _PARTS}=local is not supported: a loop sees the whole model on each rank. "
+            "Remove the loop's sums of parameter counts and norms over ranks, and then this setting"
         )
 
 

@@ -164,7 +164,7 @@ def distribute(
     arguments = {"strategy": strategy, "clip_norm": clip_norm, **parallel_settings}
 
     def description() -> Description:
-        refuse_local_parts()
+        refuse_local_parts(arguments.get("parts"))
         check_new(model)
         shown = repr({name: str(placement) for name, placement in placed.items()})
         settings = describe_settings({"placements": shown, "read_gradients": read_gradients, **arguments})

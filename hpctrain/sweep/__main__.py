@@ -27,7 +27,7 @@ from hpctrain.launch.user_script import UserScript, mpirun_for, split_script
 from hpctrain.run_dir.trust import check_writers
 from hpctrain.slurm.interpreter_flags import add_interpreter_flags, interpreter_and_launcher
 from hpctrain.slurm.ranks_python import starts_container
-from hpctrain.sweep.changes import is_backup_of_other_job
+from hpctrain.sweep.changes import earlier_readers, is_backup_of_other_job
 from hpctrain.sweep.edited_inputs import edited_inputs
 from hpctrain.sweep.grid import Grid, add_sweep_flags
 from hpctrain.sweep.record import SWEEP, SweepRecord, SweepRun
@@ -140,6 +140,7 @@ def _run(grid: Grid, record: SweepRecord, supervisors: dict[RunSlot, list[str]])
     slots = list(supervisors)
     runs = record.add(grid.points)
     points = {run.name: point for run, point in zip(runs, grid.points, strict=True)}
+    readers = [] if grid.script else earlier_readers(map(record.run_dir, record.runs))
 
     def command_of(run: SweepRun, slot: RunSlot) -> str:
         point, run_dir = points[run.name], record.run_dir(run)
@@ -147,7 +148,7 @@ def _run(grid: Grid, record: SweepRecord, supervisors: dict[RunSlot, list[str]])
         if begins_anew:
             say(f"{run.name} begins anew: the backup of its directory is of a run with other settings")
         words = grid.words(point, run_dir.path.absolute(), begins_anew=begins_anew)
-        return shell_line([*supervisors[slot], *words])
+        return shell_line([*supervisors[slot], *words, *readers])
 
     variables = {environment.SETTINGS: ""}  # the points have them already
     if grid.job_text is not None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -28,6 +28,16 @@ def changed_settings(record: JobRecord, asked: Mapping[str, Any]) -> Values:
         if asked.get(name, value) != value and changes_results(name) and not may_be_guessed(name, value)
         if name != "model.revision"  # the record has the commit of the branch
     }
+
+
+def earlier_readers(run_dirs: Iterable[RunDir]) -> list[str]:
+    """The setting with which further runs read their data as the recorded ones do, if these all read them alike."""
+    found = set()
+    for run_dir in run_dirs:
+        with suppress(OSError, HpctrainError):  # it has not begun, or its own start will say what is damaged
+            record = read_record(run_dir.job, run_dir.job.read_text("utf-8-sig", "replace"))
+            found.add(",".join(record.settings.get("data.earlier_readers", ())))
+    return [f"data.earlier_readers=[{readers}]" for readers in found if readers and len(found) == 1]
 
 
 def changed_arguments(record: JobRecord, run: SweepRun, *, counts_missing: bool) -> Values:

@@ -78,10 +78,10 @@ def load_command(
 
 
 def _check_readers(job: Job, start: Start) -> None:
-    """Raise SettingsError if a new run asks for earlier readers. A run of a study gets those of the study's first."""
-    is_of_study = (Path(job.run.dir).parent.parent / "study.json").exists()
+    """Raise SettingsError if a new run asks for earlier readers. In a study or a sweep it gets those of the first."""
+    is_further = any((Path(job.run.dir).parent.parent / name).exists() for name in ("study.json", "sweep.json"))
     is_new = start.predecessor is None and start.source is None
-    if job.data.earlier_readers and is_new and not is_of_study:
+    if job.data.earlier_readers and is_new and not is_further:
         raise SettingsError("data.earlier_readers records how a stored run has read its data: omit it in a new run")
 
 

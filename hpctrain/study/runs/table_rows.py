@@ -15,6 +15,7 @@ from hpctrain.data.sources.files import reading
 from hpctrain.data.sources.source import SourceOptions
 from hpctrain.errors import DataError
 from hpctrain.job.limits import RUNS
+from hpctrain.study.runs.table_words import number_and_unit
 
 Rows = dict[int, list[str]]
 """Cells, by the number of their line."""
@@ -46,13 +47,18 @@ def read_table(path: Path) -> TextTable:
     if _MARKDOWN_RULE.search(text.data):
         raise DataError(f"{path} is Markdown, which is not read: save the table as CSV")
     table = find_table(text, str(path), options)
-    index, header = table.index, [name.strip() for name in table.head[0]]
+    index, first, head = table.index, table.first, table.head
+    # A comment with as many cells as the table passes for a header, as numpy.savetxt writes it.
+    has_names_below = len(head) > 1 and all(cell and not number_and_unit(cell)[0] for cell in head[1])
+    if has_names_below and len(head[1]) > 1 and index.text(np.array([first])).startswith(b"#"):
+        first, head = first + 1, head[1:]
+    header = [name.strip() for name in head[0]]
     if len(header) < 2:
         raise DataError(
-            f'{path}, line {index.line(table.first):,} ("{header[0]:.60}") is no header of a CSV table: write one such '
+            f'{path}, line {index.line(first):,} ("{header[0]:.60}") is no header of a CSV table: write one such '
             "as gpus,global_batch,step_seconds, with commas, semicolons or tabs between the cells of every row"
         )
-    records = np.arange(table.first + 1, len(index))
+    records = np.arange(first + 1, len(index))
     if len(records) > _MOST_RECORDS:
         raise DataError(f"{path} has {len(records):,} rows, but at most {RUNS:,} are read: {_ONE_ROW_FOR_EACH_RUN}")
     rows = {}

@@ -22,7 +22,9 @@ from support.releases import stored_runs
 import hpctrain
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.job.record import read_record
 from hpctrain.launch.world import joined_world
+from hpctrain.run_dir.run_dir import RunDir
 
 RELEASES = ("54b92e8f", "176fc6ff", "95a82a29")
 RUNS = [(release, name) for release in RELEASES for name in ("images", "tuned-images", "tuned-text")]
@@ -116,4 +118,7 @@ def test_a_sweep_keeps_its_runs_and_trains_a_further_one(release: str, launch: C
     assert len(before) == 2
     assert {path: path.read_bytes() for path in before} == before
     assert_same_weights(project / "sweep/runs/003-lr-0.03", release, "sweep")
+    first, further = (RunDir(project / "sweep/runs" / name).job for name in ("001-lr-0.01", "003-lr-0.03"))
+    readers = [read_record(job, job.read_text()).settings.get("data.earlier_readers") for job in (first, further)]
+    assert readers[0] == readers[1]
     assert (project / "sweep/results.csv").read_text().count(",completed,") == 3

@@ -43,6 +43,10 @@ def test_the_setting_gives_the_bits_of_the_same_table_in_utf_8(encoding, launch,
     # The checkpoint has a fingerprint of the samples that 0.7.0 read, and a resume refuses other samples.
     assert results(stored, f"data.encoding={encoding}") == results(converted)
 
+    # The resume has recorded the encoding, which must not garble new data.
+    refused = launch("python", "-m", "hpctrain", "evaluate", run, "--data", str(converted / table), cwd=stored)
+    assert (refused.returncode, "add data.encoding=utf-8" in refused.stderr) == (2, True)
+
 
 def test_a_sweep_a_study_and_predictions_go_on_with_the_setting(launch, tmp_path):
     """They have recorded no encoding, like those that guessed it."""
