@@ -19,7 +19,8 @@ from hpctrain.pretrained.torch_lever_pass import LOSSES, accept_layouts
 from hpctrain.pretrained.torch_lever_trials import attend_by_record, failing_levers
 from hpctrain.pretrained.torch_own_loss import loss_difference
 from hpctrain.pretrained.torch_token_layout import lay_out
-from hpctrain.pretrained.torch_token_loss import token_losses
+from hpctrain.pretrained.torch_token_loss import plain_token_losses, token_losses
+from hpctrain.train.engines.torch_compile import compile_function
 from hpctrain.train.tasks.torch_task_engine import on_device
 
 
@@ -70,7 +71,8 @@ class CausalLM(CausalRecords):
         if not self.pads:
             attend_by_record(model)
         if self.levers:
-            accept_layouts(model)
+            compiles_loss = job.training.compile and example[1].is_cuda
+            accept_layouts(model, compile_function(plain_token_losses) if compiles_loss else token_losses)
         if "labelled" in self.levers:
             layers = model.num_parameters(exclude_embeddings=True)
             head = model.get_output_embeddings().weight

@@ -6,7 +6,7 @@ for each sample, so the code around it finds the samples on the first axis.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import nullcontext
 from functools import partial, update_wrapper
 from typing import Any
@@ -22,18 +22,21 @@ from hpctrain.pretrained.torch_token_loss import token_losses
 # Each chunk reads the weights of the head and writes their gradient, so smaller ones would be bound by the memory.
 _CHUNK_LOGITS, _FEWEST_CHUNK_TOKENS = 2**26, 512
 
+LossesOf = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
+
 LOSSES = "logits"
 """The key of the losses. Under a new one, ranks of `tensor` would compare them in each pass, and wait for the GPU."""
 
 
-def accept_layouts(model: Any) -> None:
+def accept_layouts(model: Any, losses_of: LossesOf = token_losses) -> None:
     """Let the model also take the arguments of `sample_losses`. Other calls are unchanged."""
-    model.forward = update_wrapper(partial(_forward, model), model.forward)  # generate() reads its signature
+    model.forward = update_wrapper(partial(_forward, model, losses_of), model.forward)  # generate() reads its signature
 
 
-def _forward(model: Any, *arguments: Any, **options: Any) -> Any:
-    compute = sample_losses if "layout" in options else type(model).forward
-    return compute(model, *arguments, **options)
+def _forward(model: Any, losses_of: LossesOf, /, *arguments: Any, **options: Any) -> Any:
+    if "layout" in options:
+        return sample_losses(model, *arguments, losses_of=losses_of, **options)
+    return type(model).forward(model, *arguments, **options)
 
 
 def call_unpadded(model: Any, input_ids: torch.Tensor, layout: TokenLayout) -> Any:
@@ -48,7 +51,12 @@ def call_unpadded(model: Any, input_ids: torch.Tensor, layout: TokenLayout) -> A
 
 
 def sample_losses(
-    model: Any, input_ids: torch.Tensor, layout: TokenLayout, levers: Collection[str], **options: Any
+    model: Any,
+    input_ids: torch.Tensor,
+    layout: TokenLayout,
+    levers: Collection[str],
+    losses_of: LossesOf = token_losses,
+    **options: Any,
 ) -> dict[str, Any]:
     """Return `LOSSES`, the sum for each sample, and the model's "aux_loss". `options` are for a padded batch."""
     head = model.get_output_embeddings()
@@ -73,19 +81,19 @@ def sample_losses(
             outputs = type(model).forward(model, input_ids=input_ids, **options)
     logits = outputs["logits"].flatten(0, 1)
     targets = torch.split(layout.targets, chunk_tokens)
-    losses = [by_position(token_losses, logits if "labelled" in levers else logits[rows], targets[0])]
+    losses = [by_position(losses_of, logits if "labelled" in levers else logits[rows], targets[0])]
     # The logits of further chunks are not kept, but computed again in the backward pass.
     for hidden, chunk_targets in zip(chunks[1:], targets[1:], strict=True):
-        losses.append(checkpoint(_head_losses, head, hidden, chunk_targets, use_reentrant=False))
+        losses.append(checkpoint(_head_losses, head, losses_of, hidden, chunk_targets, use_reentrant=False))
     padded = losses[0].new_zeros(input_ids.numel()).index_copy(0, places, torch.cat(losses))
     return {LOSSES: padded.view(input_ids.shape).sum(1), "aux_loss": outputs.get("aux_loss")}
 
 
-def _head_losses(head: Any, hidden: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+def _head_losses(head: Any, losses_of: LossesOf, hidden: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     logits = head(hidden[None])
     if type(logits) is torch.Tensor and logits.is_cuda:
         _sum_in_place(logits.grad_fn)
-    return by_position(token_losses, logits.flatten(0, 1), targets)
+    return by_position(losses_of, logits.flatten(0, 1), targets)
 
 
 def _sum_in_place(node: Any, depth: int = 2) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import torch
+from torch.nn.functional import cross_entropy
 
 from hpctrain.torch_support.torch_autograd import refuse_second_derivative
 
@@ -17,6 +18,12 @@ def token_losses(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     """For (..., vocabulary) logits the loss of each target, (...); 0 for a negative one."""
     losses: torch.Tensor = TokenLosses.apply(logits.flatten(0, -2), targets.flatten())  # type: ignore[no-untyped-call,unused-ignore]
     return losses.view(targets.shape)
+
+
+def plain_token_losses(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    """The same for (n, vocabulary) logits, for `torch.compile`, which reads them once in each pass and widens none."""
+    wide = logits.to(torch.promote_types(logits.dtype, torch.float32))
+    return cross_entropy(wide, targets.clamp(min=-1), ignore_index=-1, reduction="none")
 
 
 class TokenLosses(torch.autograd.Function):

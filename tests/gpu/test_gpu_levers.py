@@ -82,3 +82,11 @@ def test_nor_with_lora_shards_and_recomputed_activations(tuned: Callable[..., Re
     settings = "training.precision=bf16_mixed model.lora.r=4"
     saving = "parallel.shard=parameters training.checkpoint_activations=true"
     assert tuned(ALL, f"{settings} {saving}") == pytest.approx(tuned("", settings), rel=TOLERANCES["bf16_mixed"])
+
+
+@pytest.mark.no_stand_in
+@pytest.mark.usefixtures("bfloat16")
+def test_nor_with_a_compiled_loss(tuned: Callable[..., Results]) -> None:
+    settings = "training.precision=bf16_mixed"
+    found = tuned(ALL, f"{settings} training.compile=true")
+    assert found == pytest.approx(tuned("", settings), rel=TOLERANCES["bf16_mixed"])

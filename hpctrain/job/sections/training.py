@@ -187,8 +187,8 @@ class Training(Section):
     )
     channels_last: bool = setting(
         True,
-        description="torch on CPUs: let 2-D convolutions use this memory format, where it is faster and changes only "
-        "the rounding",
+        description="torch: let 2-D convolutions use this memory format, where it is faster and changes only the "
+        "rounding",
         effect=Effect.TRAINING,
         privacy=SAFE,
         traits=Trait.RECORDED,

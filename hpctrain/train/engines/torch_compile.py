@@ -45,10 +45,7 @@ def compile_in_place(modules: Sequence[torch.nn.Module], *, is_sharded: bool = F
             f"training.compile needs a C++ compiler on the compute nodes, but there is no {cxx_compiler()}: name one "
             "in the environment variable CXX, or omit the setting"
         )
-    internals.require(internals.COMPILE)
-    cache = Path(internals.default_cache_dir())  # it has compiled headers even with TORCHINDUCTOR_CACHE_DIR
-    make_cache_private(cache)
-    backend = partial(_compile_once, cache)
+    backend = _backend()
     use = BlockUse("compile", modules)
     all_blocks = []
     for module in modules:
@@ -59,6 +56,18 @@ def compile_in_place(modules: Sequence[torch.nn.Module], *, is_sharded: bool = F
             module._compiled_call_impl = torch.compile(partial(_call, module, use), backend=backend)
         all_blocks += blocks
     _compile_blocks([*dict.fromkeys(all_blocks)], backend, use)
+
+
+def compile_function(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Compile a function of tensors on a GPU at its first call. Raises EnvironmentProblem without a private cache."""
+    return torch.compile(function, backend=_backend())
+
+
+def _backend() -> Callable[..., Any]:
+    internals.require(internals.COMPILE)
+    cache = Path(internals.default_cache_dir())  # it has compiled headers even with TORCHINDUCTOR_CACHE_DIR
+    make_cache_private(cache)
+    return partial(_compile_once, cache)
 
 
 def _children(module: torch.nn.Module) -> list[torch.nn.Module]:

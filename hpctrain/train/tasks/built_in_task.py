@@ -265,15 +265,14 @@ class BuiltInTask:
             NodeSamples(self._run.world).free_stored_samples(data)
 
     def _choose_memory_format(self, module: Any, job: Job, data: OpenedData, mesh: Mesh) -> None:
-        if job.model.engine == "torch" and self._run.device.type == "cpu" and not job.privacy.is_on:
+        if job.model.engine == "torch" and not job.privacy.is_on:
             import torch
 
             from hpctrain.train.engines.torch_channels_last import TRIAL_SAMPLES, choose_memory_format
 
             shape, generator = (TRIAL_SAMPLES, *data.train.sample_shape), torch.Generator().manual_seed(0)
-            choose_memory_format(
-                module, lambda: torch.rand(shape, generator=generator), job.training, job.parallel, mesh
-            )
+            example = partial(torch.rand, shape, generator=generator)
+            choose_memory_format(module, example, self._run.device, job.training, job.parallel, mesh)
 
 
 @dataclass

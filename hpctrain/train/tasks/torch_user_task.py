@@ -266,7 +266,8 @@ class UserTask:
             return
         if why_not_standard(module, optimizer) or any(one.state for one in one_or_more(optimizer)):
             return
-        if choose_memory_format(module, lambda: task.inputs(copied(example)), job.training, job.parallel, mesh):
+        settings = self._run.device, job.training, job.parallel, mesh
+        if choose_memory_format(module, lambda: task.inputs(copied(example)), *settings):
             try:
                 with generators_kept():
                     try_out(copy(task), module, example, job.training)

@@ -147,7 +147,8 @@ def check_compiled(outcome):
     assert outcome.levers.startswith("labelled, chunked;")
     assert not counters["graph_break"]
     # The first block of LoRA needs no gradient of its input. The first length is fixed, and later ones vary.
-    assert 1 <= counters["stats"]["unique_graphs"] <= 4
+    of_blocks, of_loss_on_gpu = 4, 6  # also without gradients, and for a chunk of one token
+    assert 1 <= counters["stats"]["unique_graphs"] <= of_blocks + of_loss_on_gpu * torch.cuda.is_available()
 
 
 @pytest.mark.on_gpu

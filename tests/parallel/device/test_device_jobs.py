@@ -143,6 +143,18 @@ def test_a_built_in_job(train, steps, group, device, settings):
     check_budget(steps[0])
 
 
+@pytest.mark.most_ranks(2)
+@pytest.mark.parametrize(("setting", "is_converted"), [("", True), ("training.tf32=false", False)])
+def test_convolutions_get_channels_last_only_for_tensor_cores(train, setting, is_converted):
+    job = "digits_cnn.toml model.channels=[4,8] optimizer.name=sgd"
+    trainer, found = train("gpu", f"{job} {setting}")
+    weight = [weight for weight in trainer.engine.module.parameters() if weight.dim() == 4][-1]
+    assert weight.is_contiguous(memory_format=torch.channels_last) == is_converted
+    _, expected = train("cpu", f"{job} run.device=cpu training.channels_last=false")
+    losses = [key for key in expected if key[1].endswith("loss")]
+    assert [found[key] for key in losses] == pytest.approx([expected[key] for key in losses], rel=1e-3)  # of TF32
+
+
 @pytest.mark.mpi(min_size=2)
 def test_hosts_meet_once_in_a_step_with_buffers(train, world, monkeypatch):
     class WithBuffers(Weighted):
