@@ -89,6 +89,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "needs_mpi: a parallel test of MPI itself; left out of local ranks")
     config.addinivalue_line("markers", "whole_launch: a parallel test that runs only on all ranks; see --all-worlds")
     config.addinivalue_line("markers", "most_ranks(n): a parallel test that is left out of larger worlds")
+    multiprocessing.set_forkserver_preload(["pytest", "torch", "hpctrain.run.run"])  # or each worker takes seconds
     config.stash[STDERR] = os.dup(2)
     world = join()
     rank, size = world.group.rank, world.group.size
@@ -145,10 +146,13 @@ def no_stall_watch() -> Iterator[None]:
         yield
 
 
-@pytest.fixture(scope="session", autouse=True)
-def forked_workers() -> None:
-    """Python 3.14's default would pickle the tests' local classes. System tests start workers in the other ways."""
+@pytest.fixture
+def forked_workers() -> Iterator[None]:
+    """For a test of what only forked workers can do. All other tests start workers as the Python in use does."""
+    before = multiprocessing.get_start_method()
     multiprocessing.set_start_method("fork", force=True)
+    yield
+    multiprocessing.set_start_method(before, force=True)
 
 
 @pytest.fixture(autouse=True)

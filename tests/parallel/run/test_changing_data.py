@@ -266,6 +266,7 @@ def test_the_workers_of_a_task_start_again_only_after_a_change(folder, change):
 
 
 @pytest.mark.parametrize("attribute", ["shift", "num_evaluations"])
+@pytest.mark.usefixtures("forked_workers")  # others do not see a change of a class or a module
 def test_workers_start_again_only_for_what_collate_uses(folder, attribute):
     class Collating(Points):
         shift = num_evaluations = 0
@@ -281,6 +282,7 @@ def test_workers_start_again_only_for_what_collate_uses(folder, attribute):
 
 
 @pytest.mark.parametrize("attribute", ["shift", "num_evaluations"])
+@pytest.mark.usefixtures("forked_workers")  # others do not see a change of a class or a module
 def test_so_do_they_for_a_configuration_that_collate_passes_on(folder, attribute):
     class Configuration:
         def __init__(self):

@@ -248,6 +248,7 @@ def test_the_ranks_of_a_replica_count_once_and_must_read_the_same(group):
         (list, 0, "gives no batch"),
     ],
 )
+@pytest.mark.usefixtures("forked_workers")  # a lambda cannot be pickled
 def test_bad_streams_are_named(folder, samples, workers, message):
     with pytest.raises(hpctrain.DataError, match=message):
         script(folder, Yielding(samples), num_workers=workers, divided=True)
