@@ -35,7 +35,7 @@ def accept_layouts(model: Any, losses_of: LossesOf = token_losses) -> None:
 
 def _forward(model: Any, losses_of: LossesOf, /, *arguments: Any, **options: Any) -> Any:
     if "layout" in options:
-        return sample_losses(model, *arguments, losses_of=losses_of, **options)
+        return sample_losses(model, *arguments, **options, losses_of=losses_of)
     return type(model).forward(model, *arguments, **options)
 
 
@@ -55,6 +55,7 @@ def sample_losses(
     input_ids: torch.Tensor,
     layout: TokenLayout,
     levers: Collection[str],
+    *,
     losses_of: LossesOf = token_losses,
     **options: Any,
 ) -> dict[str, Any]:

@@ -131,8 +131,8 @@ class SweepRecord:
         swept = {name for point in points for name in point.swept} | {name for run in self.runs for name in run.swept}
         number = max((int(run.name.partition("-")[0]) for run in self.runs), default=0)
         if (encoding := points[0].settings.get("data.encoding")) and "data.encoding" not in swept:
-            for run in self.runs:  # which may have begun with a guessed encoding
-                run.settings.setdefault("data.encoding", encoding)
+            for earlier in self.runs:  # which may have begun with a guessed encoding
+                earlier.settings.setdefault("data.encoding", encoding)
         self.runs = [run for run in self.runs if self._belongs(run, points, swept)]
 
         def key(settings: Values) -> frozenset[object]:

@@ -33,7 +33,7 @@ Parts = dict[str, list[Command]]
 EMULATOR = TESTS / "without_gpu" / "cuda_emulator"
 CUPY_ON_HOST = TESTS / "without_gpu" / "cupy_on_host" / "autoload"
 ONE_THREAD = "env OMP_NUM_THREADS=1"
-SLOWEST = "--durations 25"
+SLOWEST = "--durations 10"
 WORLDS = f"-m pytest --ranks 4 --all-worlds {SLOWEST}"
 
 UNIT = f"{ONE_THREAD} python -m pytest -n auto --maxprocesses 8 --dist worksteal -rfEs {SLOWEST}"
@@ -76,9 +76,9 @@ def core_parts() -> Parts:
     unit = f"{UNIT} {IN_CORE} --hypothesis-profile few {_below('unit', files)}"
     parallel = f"{WITH_MPI} {IN_CORE} --share=core {_below('parallel', files)}"
     return {
-        "core-unit": [Command(unit, most_launches=999)],
-        "core-parallel": [Command(parallel, most_launches=999)],
-        "core-stories": [Command(f"{SYSTEM} --no-skips {_system_paths(CORE.stories)}", most_launches=999)],
+        "core-unit": [Command(unit, most_launches=90)],
+        "core-parallel": [Command(parallel, most_launches=3)],
+        "core-stories": [Command(f"{SYSTEM} --no-skips {_system_paths(CORE.stories)}", most_launches=10)],
     }
 
 
@@ -94,8 +94,8 @@ def older_torch_parts() -> Parts:
     files = _paths(f"parallel/device/test_device_{name}.py" for name in ("replicas", "shards", "axes", "jobs"))
     story = f"{SYSTEM} -n 0 --no-skips {_system_paths(FEATURES['gpu'].stories[:1])}"
     return {
-        "older-emulated": [replace(_emulated(f"{files} --share=quick"), most_launches=999)],
-        "older-story": [Command(story, most_launches=999)],
+        "older-emulated": [replace(_emulated(f"{files} --share=quick"), most_launches=3)],
+        "older-story": [Command(story, most_launches=2)],
     }
 
 
