@@ -43,8 +43,7 @@ unexport OPAL_PREFIX MPI4PY_MPIABI MPI4PY_LIBMPI
 CORE_READY := .venv/.ready-mpi,torch,test-core
 TEST_READY := .venv/.ready-mpi,torch,report,data,live,pretrained,test
 CHECK_READY := $(TEST_READY),check
-STORIES_READY := $(TEST_READY),test-slow .venv-mpich/.ready
-ALL_READY := $(STORIES_READY) .venv/cupy-wheel/.ready
+ALL_READY := $(TEST_READY),test-slow .venv/cupy-wheel/.ready .venv-mpich/.ready
 # Intel MPI exists only for x86-64, and only slow tests need it.
 INTEL_READY := $(if $(filter x86_64,$(shell uname -m)),.venv-impi/.ready)
 PACKAGE := setup.py MANIFEST.in pyproject.toml constraints.txt
@@ -70,7 +69,7 @@ check: $(CHECK_READY)  ## style, types, architecture rules, the site and its lin
 test: $(CORE_READY)  ## the core, after a small installation: five to eight minutes
 	$(IN_VENV) python -m scripts.tiers core
 
-test-stories: $(STORIES_READY)  ## after make test: the other unit tests, a story of each feature, and the runs of all releases
+test-stories: $(ALL_READY)  ## after make test: the other unit tests, a story of each feature, and the runs of all releases
 	$(IN_VENV) python -m scripts.tiers stories
 
 test-features: $(ALL_READY)  ## all quick tests and stories; or all tests of one: FEATURE=pipeline

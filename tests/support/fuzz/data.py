@@ -27,8 +27,8 @@ from support.fuzz.target import AS_JOB, MALFORMED, Target, put
 _IDX_TYPES = {8: "B", 9: "b", 11: "h", 12: "i", 13: "f", 14: "d"}
 _CSV_OPTIONS = (
     {},
-    {},
-    {},
+    {"encoding": "utf-16"},
+    {"encoding": "cp1252"},
     {"header": True},
     {"header": False},
     {"decimal": ","},
@@ -45,9 +45,9 @@ def open_alone(source: str, path: Path, **settings: object) -> OpenedData:
 def tables(folder: Path):
     plain = "a,b,label\n1,2.5,cat\n3,-4e2,dog\n5,,cat\n"
     yield AS_JOB, plain.encode()
-    yield 0, plain.encode("utf-16")
+    yield 1, plain.encode("utf-16")
     yield 0, gzip.compress(plain.encode(), mtime=0)
-    yield 0, 'sep=;\r\nTitle\r\na;b;c;\r\n1.234,5;2;"é\n""x""";\r\n;;;\r\n3,5;4;y;\r\n'.encode("cp1252")
+    yield 2, 'sep=;\r\nTitle\r\na;b;c;\r\n1.234,5;2;"é\n""x""";\r\n;;;\r\n3,5;4;y;\r\n'.encode("cp1252")
     yield 0, b"7\t1\n4\t0\n9\t1\n5\t0\n6\t1\n8\t0\n"
     yield AS_JOB | 8, b"# a|b|c\n1|x|0.5\n2|y|1.5\n3|x|2\n"
 
@@ -61,7 +61,8 @@ def read_csv(options: int, content: bytes, folder: Path) -> None:
     inputs, targets = source.read(np.arange(len(source)))
     assert len(inputs) == len(targets) == len(source)
     text, delimiter = content.decode("latin-1").replace("\r\n", "\n"), source._delimiter
-    if re.fullmatch(r"[ -~\t\n]*", text) and "skip_lines" not in settings and '"' not in text[:6]:
+    is_as_written = "skip_lines" not in settings and settings.get("encoding") != "utf-16"
+    if re.fullmatch(r"[ -~\t\n]*", text) and is_as_written and '"' not in text[:6]:
         # Python's reader, on the whole text, has the same whole numbers in the same order.
         records = csv.reader(io.StringIO(text), delimiter=delimiter, skipinitialspace=True)
         cells = [cells for cells in records if "".join(cells).strip()][::-1]
