@@ -86,7 +86,7 @@ def story_parts() -> Parts:
     """`make test-stories`: what CI runs after `make test`."""
     unit = f"{UNIT} {QUICK} {SELECTION} --after-core --hypothesis-profile few tests/unit"
     system = f"{SYSTEM} {SELECTION} --quick-and-stories {_system_paths([*STORED_RUNS, *first_stories()])}"
-    return {"feature-unit": [Command(unit, most_launches=999)], "stories": [Command(system, most_launches=999)]}
+    return {"feature-unit": [Command(unit, most_launches=880)], "stories": [Command(system, most_launches=125)]}
 
 
 def older_torch_parts() -> Parts:
