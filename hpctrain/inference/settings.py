@@ -101,6 +101,7 @@ def restored_job(record: JobRecord, settings: Sequence[str], path: str) -> Job:
         )
     recorded.pop("data.drop_last", None)  # new data may be fewer than a batch
     recorded.pop("data.partition", None)  # it belongs to the mesh of training
+    recorded["model.sync_batch_norm"] = False  # a trained model uses its running statistics
     given = JobSource(None, settings, is_empty=True)
     source = inherit(given, replace(record, settings=recorded, before_choice={}))
     job = job_of(source, is_complete=False)

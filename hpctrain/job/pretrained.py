@@ -96,16 +96,13 @@ def check_pretrained(job: Job) -> Iterator[Problem]:
     if job.model.from_config and job.model.lora:
         text = "model.lora would freeze the random weights of model.from_config: omit one of them"
         yield Problem(("model.lora", "model.from_config"), text)
-    for name in ("model.lora", "model.from_config", "model.sync_batch_norm"):
+    for name in ("model.lora", "model.from_config"):
         if job.model.freeze_backbone and is_set(job, name):
             text = f"{name} needs a backbone that is trained, but model.freeze_backbone is true: omit one of them"
             yield Problem((name, "model.freeze_backbone"), text)
     if job.model.freeze_backbone and job.model.added_tokens:
         text = "model.freeze_backbone would keep model.added_tokens from being learned: omit one of them"
         yield Problem(("model.added_tokens", "model.freeze_backbone"), text)
-    if job.model.sync_batch_norm and job.model.lora:
-        text = "model.sync_batch_norm has no effect, because model.lora freezes BatchNorm: omit it"
-        yield Problem(("model.sync_batch_norm", "model.lora"), text)
     if "" in job.model.added_tokens:
         yield Problem(("model.added_tokens",), "model.added_tokens has an empty text: remove it")
     for key, value in job.model.lora.items():

@@ -116,6 +116,8 @@ def _when_lacking(stored: Mapping[str, Any]) -> dict[str, Any]:
     if "epochs" in training:
         values["training.channels_last"] = False
         values["training.dropout_masks"] = "by_sample"
+    if model:
+        values["model.sync_batch_norm"] = False
     if kind == "causal_lm":
         values["training.levers"] = []
     if kind in _TUNED_WITH_OLD_RECORDS:

@@ -65,8 +65,22 @@ def build_torch_optimizer(settings: job.Optimizer, parameters: Iterable[torch.nn
     if facts.needs_matrices:
         matrices = [parameter for parameter in parameters if _is_matrix(parameter, parameter)]
         others = [parameter for parameter in parameters if not _is_matrix(parameter, parameter)]
-        return build(matrices, others, **options)
-    return build([{"params": parameters}], **options)
+        optimizer = build(matrices, others, **options)
+    else:
+        optimizer = build([{"params": parameters}], **options)
+    if not settings.decay_vectors:
+        _spare_vectors(optimizer)
+    return optimizer
+
+
+def _spare_vectors(optimizer: torch.optim.Optimizer) -> None:
+    """Divide each group in two. Empty groups stay, so that all pipeline stages have the same groups."""
+    groups = []
+    for group in optimizer.param_groups:
+        vectors = [weights for weights in group["params"] if weights.ndim < 2]
+        others = [weights for weights in group["params"] if weights.ndim >= 2]
+        groups += [{**group, "params": others}, {**group, "params": vectors, "weight_decay": 0.0}]
+    optimizer.param_groups[:] = groups
 
 
 def set_lr_factors(optimizer: Any, factors: Mapping[str, float], named: Sequence[tuple[str, Any]]) -> None:

@@ -20,7 +20,7 @@ def learning_rate(settings: Schedule, base: float, step: int, total_steps: int, 
         settings: the section `schedule` of a job.
         base: optimizer.lr.
         step: number of completed steps: 0 for the first step.
-        total_steps: of the whole run; the cosine ends there.
+        total_steps: of the whole run; the decay ends there.
         num_replicas: number of parts into which a batch is divided, for `scale_lr = "linear"`.
     """
     peak = base * num_replicas if settings.scale_lr == "linear" else base
@@ -32,11 +32,12 @@ def _decay(settings: Schedule, step: int, total_steps: int) -> float:
     """The learning rate at `step` as a fraction of its peak, without warm-up."""
     if settings.name == "step":
         return settings.gamma ** (step // settings.step_size)
-    if settings.name == "cosine":
-        # Half a period from the end of the warm-up to the last step (Loshchilov and Hutter 2017, "SGDR").
+    if settings.name in ("linear", "cosine"):
+        # From the end of the warm-up to the last step. The cosine is that of Loshchilov and Hutter 2017, "SGDR".
         begin = max(settings.warmup_steps - 1, 0)
         done = min(1.0, max(0, step - begin) / max(1, total_steps - 1 - begin))
-        return settings.final_factor + (1 - settings.final_factor) * (1 + cos(pi * done)) / 2
+        left = 1 - done if settings.name == "linear" else (1 + cos(pi * done)) / 2
+        return settings.final_factor + (1 - settings.final_factor) * left
     if settings.name == "warmup_stable_decay":
         # Hu et al. 2024, "MiniCPM", section 4.2. Until the decay begins, a run can be made longer.
         length = settings.decay_steps or max(1, total_steps // 10)

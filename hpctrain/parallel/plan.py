@@ -284,6 +284,7 @@ class Plan:
             transport=transport,
             like=like,
             hybrid=hybrid,
+            has_sync_batch_norm=stages == 1 and _has_sync_batch_norm(model),
         )
         components = STRATEGIES[settings.strategy](inputs)
         is_sliced = isinstance(components.partition, NodeSlices) and settings.compression == "none"
@@ -320,7 +321,7 @@ class Plan:
             verify_action=verify_action,
             notes=(*components.notes, *notes_on_algorithm(inputs, components), *_fallback_warnings(axes, device_array)),
             parts=parts or {},
-            has_sync_batch_norm=stages == 1 and _has_sync_batch_norm(model),
+            has_sync_batch_norm=inputs.has_sync_batch_norm,
             transport=transport,
             channel=channel,
             hybrid=hybrid,
@@ -465,9 +466,9 @@ def _fallback_warnings(axes: Mapping[str, Group], device_array: Any) -> list[str
 def _has_sync_batch_norm(model: Any) -> bool:
     if not is_torch(model):
         return False
-    import torch
+    from hpctrain.parallel.adapters.torch_sync_batch_norm import is_synced
 
-    return any(isinstance(layer, torch.nn.SyncBatchNorm) for layer in model.modules())
+    return any(map(is_synced, model.modules()))
 
 
 def _check_nodes(mesh: Mesh, nodes: Sequence[int]) -> None:

@@ -1,4 +1,4 @@
-"""Changes to the backbone of a classifier: frozen weights, synchronised BatchNorm, and another size of images."""
+"""Changes to the backbone of a classifier: frozen weights, and another size of images."""
 
 from __future__ import annotations
 
@@ -27,16 +27,6 @@ def freeze_backbone(model: Any, new: set[str]) -> None:
         if weights in backbone and name not in new:
             weights.requires_grad = False
     freeze_statistics(model)
-
-
-def sync_batch_norm(model: Any, name: str) -> None:
-    """Replace the BatchNorm layers. Raises SettingsError."""
-    kinds = {type(layer) for layer in model.modules() if isinstance(layer, BatchNormBase)}
-    if not kinds:
-        raise SettingsError(f"model.sync_batch_norm has no effect, because {name} has no BatchNorm: omit it")
-    for kind in kinds - {torch.nn.BatchNorm1d, torch.nn.BatchNorm2d}:  # a subclass may also apply an activation
-        raise SettingsError(f"model.sync_batch_norm cannot replace the {kind.__name__} of {name}: omit it")
-    torch.nn.SyncBatchNorm.convert_sync_batchnorm(model)  # type: ignore[no-untyped-call]
 
 
 def resize_processor(processor: Any, side: int) -> None:

@@ -44,7 +44,7 @@ from hpctrain.pretrained.torch_added_tokens import (
     token_outputs,
     trainable_rows,
 )
-from hpctrain.pretrained.torch_backbone import freeze_backbone, resize_config, resize_processor, sync_batch_norm
+from hpctrain.pretrained.torch_backbone import freeze_backbone, resize_config, resize_processor
 from hpctrain.pretrained.torch_constant_weights import hold_constants
 from hpctrain.pretrained.torch_generate import end_of_turn
 from hpctrain.pretrained.torch_lora import head_layers, lora_notes, with_lora
@@ -423,8 +423,6 @@ class PretrainedTask(IncludedTask):
         return trainable
 
     def _change_backbone(self, model: Any, new: set[str]) -> None:
-        if self._settings.sync_batch_norm:
-            sync_batch_norm(model, self._name)
         if self._settings.freeze_backbone:
             freeze_backbone(model, new)
 

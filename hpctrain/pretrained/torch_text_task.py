@@ -292,7 +292,9 @@ class TextTask(PretrainedTask):
         self.fingerprint["values of data.max_tokens"] = ranks.each(lambda: self.max_tokens)
         if not tokenizer.is_fast:
             raise ModelError(f"{self._name} has a tokenizer without tokenizer.json, which is not supported")
+        # The backend remembers both options from its last call, or from tokenizer.json, so ranks would differ.
         tokenizer.backend_tokenizer.no_truncation()
+        tokenizer.backend_tokenizer.no_padding()
         rules = hashlib.sha256(tokenizer.backend_tokenizer.to_str().encode()).hexdigest()
         key = [
             type(self).__name__,

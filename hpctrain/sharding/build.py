@@ -112,7 +112,9 @@ def _sharded_gradients(inputs: StrategyInputs, shards: DisjointPartition) -> Gra
         return ReduceScatterGradients(group, shards)
     if inputs.in_stages:
         return DeviceStepReduceScatter(group, shards, transport) if transport else StepReduceScatter(group, shards)
-    return DeviceReduceScatterInTurns(group, shards, transport) if transport else BackwardReduceScatter(group, shards)
+    if transport:
+        return DeviceReduceScatterInTurns(group, shards, transport)
+    return BackwardReduceScatter(group, shards, layers_meet=inputs.has_sync_batch_norm)
 
 
 def _gathered_in_passes(inputs: StrategyInputs, shards: DisjointPartition) -> Components:

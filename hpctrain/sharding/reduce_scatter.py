@@ -15,6 +15,7 @@ from __future__ import annotations
 import threading
 from contextlib import nullcontext
 from functools import cached_property
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -44,6 +45,7 @@ from hpctrain.sharding.shard_exchange import reduce_steps
 if TYPE_CHECKING:
     from hpctrain.sharding.torch_bucket_memory import BucketMemory
 
+_PATIENCE_SECONDS = 0.5  # far longer than the exchange of a bucket
 _MOST_BUFFERS = 4  # maximum number in memory: one being sent, one or two full, and one being filled
 
 
@@ -183,10 +185,15 @@ class BackwardReduceScatter(ShardedGradients):
 
     The number of buffers is limited, so backward may have to wait, but only if the next buffer is full on this rank. So
     the rank that still has to fill it continues, and there is no deadlock.
+
+    With `layers_meet`, that rank may instead wait for this one in a synchronised BatchNorm, if it lacks a gradient. So
+    after a long wait, this rank takes more buffers for the rest of the pass.
     """
 
-    def __init__(self, group: Group, shards: DisjointPartition) -> None:
+    def __init__(self, group: Group, shards: DisjointPartition, *, layers_meet: bool = False) -> None:
         super().__init__(group, shards)
+        self._patience = _PATIENCE_SECONDS if layers_meet else threading.TIMEOUT_MAX / 2
+        self._is_limited = True
         self._channel = group.nodes.channel()
         self._broken = False
         self._changed = threading.Condition()
@@ -198,11 +205,13 @@ class BackwardReduceScatter(ShardedGradients):
     def open(self, number: int, like: Any, *, zeros: bool = True) -> Any:
         """Waits until there is room for it."""
         with self._changed:
-            if not self.last_for_step and self._has_no_room():
+            if self._is_limited and not self.last_for_step and self._has_no_room():
+                deadline = monotonic() + self._patience
                 with self._group.calls.piece("room for gradients"):
                     if limited_thread_level():  # no thread makes room, but this wait does
-                        Backoff().until(lambda: not self._has_no_room())
-                    self._changed.wait_for(lambda: not self._has_no_room())
+                        Backoff().until(lambda: not self._has_no_room() or monotonic() > deadline)
+                    seconds_left = max(deadline - monotonic(), 0)
+                    self._is_limited = self._changed.wait_for(lambda: not self._has_no_room(), seconds_left)
         return super().open(number, like, zeros=zeros)
 
     def _has_no_room(self) -> bool:
@@ -216,6 +225,7 @@ class BackwardReduceScatter(ShardedGradients):
         self._queue.fill(number, len(self._own))
 
     def _send_all(self) -> None:
+        self._is_limited = True
         for own in self._own[:1]:
             self._on_stream = stream_of(own)
         with self._group.traffic.timed():

@@ -77,7 +77,7 @@ def _explain_batch_norm(error: BaseException) -> BaseException:
     return ModelError(
         "a BatchNorm got a single sample in training: give each rank at least two for each micro-batch, and set "
         "data.drop_last=true if the last batch of an epoch has fewer. If ranks hold parts of a large table, their "
-        "parts of a batch vary: set data.partition=batch, or use SyncBatchNorm"
+        "parts of a batch vary: set data.partition=batch, or model.sync_batch_norm=true"
     )
 
 

@@ -26,6 +26,7 @@ def run_info(trainer: Trainer, notes: tuple[str, ...]) -> RunInfo:
         model=f"{trainer.model_name}, {num_weights:,} weights, {trainer.numbers}",
         num_weights=num_weights,
         levers=trainer.engine.levers,
+        batch_norm=trainer.engine.batch_norm.header,
         products=_own_products(trainer),
         data=trainer.data.summary,
         batch_size=trainer.batch_size,

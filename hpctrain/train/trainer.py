@@ -417,8 +417,10 @@ class Trainer:
             plan, per_epoch = self.plan, self.train_loader.batches_per_epoch
             last_batch = min(len(self.data.train) - (per_epoch - 1) * self.batch_size, self.batch_size)
             num_passes = plan.num_replicas * plan.accumulation.num_micro_batches
+            if self.engine.batch_norm.is_shared:
+                num_passes = 1
             has_single = 0 < last_batch < 2 * num_passes and per_epoch <= self.total_steps
-            checks.check_models(plan.num_replicas, has_single_sample=has_single)
+            checks.check_models(1, has_single_sample=has_single)  # the header says what BatchNorm does on replicas
             if plan.execution_mode.together:
                 checks.compare_replicas(plan.num_replicas)
         checks.end_step()

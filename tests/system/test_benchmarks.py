@@ -16,6 +16,7 @@ from benchmarks.reproduce.runs import logged
 TINY = {
     "all_reduce": "--ranks 2 --sizes 4 --programs openmpi,hpctrain",
     "batch_ids": "--ranks 2",
+    "batch_norm": "--samples 2",
     "canary": "--ranks 1 --set model.kind=mlp model.engine=numpy training.max_steps=2",
     "choice": "--links memory --ranks 2 --jobs deep-mlp --engine numpy",
     "drop_ins": "--ranks 2 --batches 8 --steps 1 --contenders ddp_gloo,ddp_hpctrain",

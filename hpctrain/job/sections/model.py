@@ -106,12 +106,14 @@ class Model(SectionWithOptions):
         privacy=SAFE,
         used_with={"task.kind": ("text_classification", "token_classification", "image_classification")},
     )
-    sync_batch_norm: bool = setting(
-        False,
-        description="image_classification: BatchNorm uses the samples of all ranks, as one process would",
-        effect=Effect.MODEL,
-        privacy=SafeValues((False,), "statistics of the samples would be used and stored without noise; omit it"),
-        used_with={"task.kind": ("image_classification",)},
+    sync_batch_norm: Annotated[bool | Literal["auto"], Words('true, false or "auto"')] = setting(
+        "auto",
+        description="BatchNorm uses the samples of all replicas, as one process would; auto: if a rank has fewer than "
+        "32 samples, or holds ranges or chunks of a file",
+        effect=Effect.TRAINING,
+        privacy=SafeValues(
+            ("auto", False), "statistics of the samples would be used and stored without noise; omit it"
+        ),
     )
     options: dict[str, Any] = setting(
         {},

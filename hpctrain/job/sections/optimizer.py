@@ -88,10 +88,17 @@ class Optimizer(Section):
     )
     weight_decay: Decay = setting(
         "auto",
-        description=f"decay of all weights towards 0 (adamw, muon: decoupled); auto: {_usual_decays()}",
+        description=f"decay of the weights towards 0 (adamw, muon: decoupled); auto: {_usual_decays()}",
         effect=Effect.TRAINING,
         privacy=SAFE,
         limit=inf,
+    )
+    decay_vectors: bool = setting(
+        True,
+        description="false: no weight_decay for weights with fewer than two axes, such as biases and those of norms",
+        effect=Effect.TRAINING,
+        privacy=SAFE,
+        used_with={"model.engine": ("torch",)},
     )
 
     @property

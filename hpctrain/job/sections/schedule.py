@@ -12,11 +12,11 @@ from hpctrain.job.sections.section import Section
 class Schedule(Section):
     """How the learning rate changes from step to step."""
 
-    name: Literal["constant", "step", "cosine", "warmup_stable_decay", "plateau"] = setting(
+    name: Literal["constant", "step", "linear", "cosine", "warmup_stable_decay", "plateau"] = setting(
         "constant",
-        description="step: reduce the rate at regular intervals; cosine: lower it along half a cosine wave until "
-        "the last step; warmup_stable_decay: keep it, and lower it linearly in the last steps; plateau: reduce it when "
-        "a metric of the evaluations stops improving",
+        description="step: reduce the rate at regular intervals; linear, cosine: lower it along a line, or half a "
+        "cosine wave, until the last step; warmup_stable_decay: keep it, and lower it linearly in the last steps; "
+        "plateau: reduce it when a metric of the evaluations stops improving",
         effect=Effect.TRAINING,
         privacy=SAFE,
     )
@@ -50,11 +50,11 @@ class Schedule(Section):
         0.0,
         ge=0.0,
         le=1.0,
-        description="cosine, warmup_stable_decay: fraction of the rate that remains at the last step; plateau: the "
-        "smallest fraction",
+        description="linear, cosine, warmup_stable_decay: fraction of the rate that remains at the last step; plateau: "
+        "the smallest fraction",
         effect=Effect.TRAINING,
         privacy=SAFE,
-        used_with={"schedule.name": ("cosine", "warmup_stable_decay", "plateau")},
+        used_with={"schedule.name": ("linear", "cosine", "warmup_stable_decay", "plateau")},
     )
     decay_steps: int = setting(
         0,

@@ -47,7 +47,7 @@ def _torch_trainable(model: Any, optimizers: Sequence[Any], plan: Plan, warn: Ca
     see_ends_of_passes()
     trainable = TorchTrainable(model, optimizers, _buckets(model, plan), plan, warn, _typed_gradients)
     if plan.has_sync_batch_norm:
-        trainable.handles.append(SyncedLayers(model, plan, _differentiable))
+        trainable.handles.append(SyncedLayers(model, plan, _differentiable, warn))
     return trainable
 
 

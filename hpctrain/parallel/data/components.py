@@ -48,6 +48,7 @@ class StrategyInputs:
         transport: of `group`, for the arrays of the model; None if they go over MPI.
         like: an empty array with the library and device of the model; not None if there is a transport.
         hybrid: the transports of shard groups, if there are several.
+        has_sync_batch_norm: whether layers of the model communicate in its passes.
     """
 
     group: Group
@@ -63,6 +64,7 @@ class StrategyInputs:
     transport: DeviceTransport | None = None
     like: Any = None
     hybrid: ShardGroups | None = None
+    has_sync_batch_norm: bool = False
 
     @property
     def route(self) -> Route:

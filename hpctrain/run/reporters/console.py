@@ -145,6 +145,7 @@ def header(info: RunInfo) -> Rows:
     yield "model", info.model
     if info.levers:
         yield "levers", info.levers
+    yield "BatchNorm", info.batch_norm
     yield "data", info.data
     batch = f"{formatting.count(info.batch_size, 'sample')} over all ranks" * bool(info.batch_size)
     counts = {"step": info.total_steps, "epoch": info.epochs}

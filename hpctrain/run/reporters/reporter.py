@@ -50,6 +50,7 @@ class RunInfo:
     checkpoints: str = ""  # e.g. "every 100 steps, in the background"
     is_adopted: bool = False  # an unchanged script, whose own computation and communication are not seen
     levers: str = ""  # of a language model, e.g. "unpadded, labelled"
+    batch_norm: str = ""  # which samples it uses, on several replicas
     gradients: str = ""  # e.g. "through shared memory"
     products: str = ""  # the library that multiplies matrices, e.g. "MKL"
 

@@ -10,6 +10,7 @@ from hpctrain.assembly.executor import Chunks
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.parallel.metric_sums import MetricSums
+from hpctrain.train.batch_norm import BatchNormChoice
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import Task
 
@@ -19,12 +20,13 @@ class EngineDefaults(Protocol):
 
     Attributes:
         terms: the names of the terms of its loss.
-        levers: for the header.
+        levers, batch_norm: for the header.
         class_weights: see `Loss`.
     """
 
     terms: Sequence[str] = ()
     levers: str = ""
+    batch_norm = BatchNormChoice()
     class_weights: Any = None
 
     @property

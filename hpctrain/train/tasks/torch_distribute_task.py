@@ -11,17 +11,20 @@ import torch
 from hpctrain.job.settings import Job
 from hpctrain.model_parallel.torch_user_module import required_placements
 from hpctrain.nn.torch_dropout import allow_masks_by_pass
+from hpctrain.parallel.adapters.torch_sync_batch_norm import share_statistics
 from hpctrain.parallel.distribute import distribute_with
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.run import Run
 from hpctrain.torch_support.tracing.torch_pytree import is_tensor
 from hpctrain.train.engines.build_engine import check_lr_factors
 from hpctrain.train.engines.torch_compile import compile_in_place
 from hpctrain.train.forecast.memory_check import agreed_room, size_check
 from hpctrain.train.micro_batches import num_accumulated
-from hpctrain.train.task import Task
+from hpctrain.train.task import Task, overrides
 from hpctrain.train.task_kind import kind_of
 from hpctrain.train.tasks.torch_batch_copy import copied
+from hpctrain.train.tasks.torch_batch_norm import batch_norm_of
 from hpctrain.train.tasks.torch_task_engine import TaskModel, on_device
 from hpctrain.train.tasks.torch_task_model import (
     backbones_in_evaluation_mode,
@@ -97,6 +100,9 @@ def distribute_task(
     check_lr_factors(job.optimizer.lr_factors, module, ranks)
     accumulate = num_accumulated(job.training, run.world.size, len(samples))
     training = job.training.model_copy(update={"accumulate": accumulate})
+    may_thaw = overrides(task, "callbacks")
+    batch_norm, shared_norms = ranks.each(lambda: batch_norm_of(module, job, mesh.axes["data"], may_thaw=may_thaw))
+    share_statistics(shared_norms)
     synchronizer = distribute_with(
         module,
         optimizer,
@@ -111,5 +117,11 @@ def distribute_task(
         ranks.each(lambda: compile_in_place([module], is_sharded=job.parallel.shard == "parameters"))
     training = training.model_copy(update={"checkpoint_activations": False})  # its blocks stay wrapped
     settings = job.parallel, training, job.comm, run.seed
-    again = partial(distribute_with, module, optimizer, run.world, settings, warn=run.note)
-    return TaskModel(module, optimizer, base_lr, synchronizer, terms, prepare, expected, again, levers, frozen_base)
+
+    def again() -> Synchronizer:
+        share_statistics(shared_norms)
+        return distribute_with(module, optimizer, run.world, settings, warn=run.note)
+
+    return TaskModel(
+        module, optimizer, base_lr, synchronizer, terms, prepare, expected, again, levers, frozen_base, batch_norm
+    )

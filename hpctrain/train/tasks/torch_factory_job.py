@@ -18,6 +18,7 @@ from hpctrain.layout.mesh import Mesh
 from hpctrain.parallel.distribute import close
 from hpctrain.parallel.plan import schedule_of
 from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
+from hpctrain.train.batch_norm import holds_ranges, refuse_sorted_parts
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.tasks.built_in_task import BuiltInTask
@@ -40,12 +41,13 @@ def factory_workload(job: Job, data: OpenedData, group: Group) -> AbstractContex
     return task_workload(task, job, task, group)
 
 
-def _check_last_batches(job: Job, loader: Loader) -> None:
-    """Raise SettingsError if this rank gets a single sample. With a shard of a table, that depends on the epoch."""
+def _check_last_batches(job: Job, loader: Loader, *, is_shared: bool) -> None:
+    """Raise SettingsError if BatchNorm gets a single sample. With a shard of a table, that depends on the epoch."""
     training, per_epoch = job.training, loader.batches_per_epoch
     num_epochs = training.max_steps // per_epoch if training.max_steps else training.epochs
     for epoch in range(min(num_epochs, 1 if training.early_stopping else _CHECKED_EPOCHS)):
-        if [*map(len, loader.epoch(epoch, per_epoch - 1, per_epoch))] == [1]:
+        last = loader.epoch(epoch, per_epoch - 1, per_epoch)
+        if [batch.global_size if is_shared else len(batch) for batch in last] == [1]:
             raise SettingsError(
                 "the last batch of an epoch gives a rank a single sample, on which the model's BatchNorm cannot train: "
                 "set data.drop_last=true, or use another batch size"
@@ -84,8 +86,12 @@ class FactoryJob(BuiltInTask):
             ranks.each(lambda: engine.prepare_backward(model.synchronizer.plan.num_passes, in_halves=False))
         part = self._with_loaders(job, data, model.synchronizer, engine, state)
         has_rows = len(data.train.sample_shape) == 1 and not data.train.chunks and mesh.size == mesh.axes["data"]
-        if has_rows and not (is_trial or run.checkpoint or run.privacy) and _needs_two_rows(model.module):
-            ranks.each(lambda: _check_last_batches(job, part.train_loader))
+        is_new = not (is_trial or run.checkpoint or run.privacy)
+        if is_new and has_rows and _needs_two_rows(model.module):
+            ranks.each(lambda: _check_last_batches(job, part.train_loader, is_shared=model.batch_norm.is_shared))
+        if is_new and model.batch_norm.obstacle and holds_ranges(job) and data.train.targets.classes is not None:
+            replicas = model.synchronizer.plan.axes["data"]
+            refuse_sorted_parts(part.train_loader, data.train.targets.outputs, replicas, model.batch_norm.obstacle)
         return replace(part, expected=model.expected)
 
     def _with_saved_cut(self, job: Job, num_stages: int) -> tuple[Job, Mapping[str, Any]]:

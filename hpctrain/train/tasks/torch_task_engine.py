@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial, reduce
 from operator import add
 from typing import TYPE_CHECKING, Any, cast
@@ -24,6 +24,8 @@ from hpctrain.model_parallel.loop_division import loop_stage, split_samples
 from hpctrain.model_parallel.pipeline.torch_keyed_draws import KeyedDraws
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_dropout import KeyedDropout
+from hpctrain.parallel.adapters.layer_meetings import LayerMeetings
+from hpctrain.parallel.adapters.torch_sync_batch_norm import between_passes, meetings_of
 from hpctrain.parallel.checks.counted_samples import CountedSamples
 from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
@@ -36,6 +38,7 @@ from hpctrain.torch_support.torch_dtypes import dtype_for
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
+from hpctrain.train.batch_norm import BatchNormChoice
 from hpctrain.train.engines.engine import EngineDefaults
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.scores.output_format import OutputFormat
@@ -74,6 +77,7 @@ class TaskModel:
     distribute_again: Callable[[], Synchronizer]
     levers: str = ""
     frozen_base: dict[str, Any] | None = None
+    batch_norm: BatchNormChoice = field(default_factory=BatchNormChoice)
 
 
 class TaskEngine(LoopChunks, EngineDefaults):
@@ -98,7 +102,8 @@ class TaskEngine(LoopChunks, EngineDefaults):
         else:
             super().__init__(stage.model if stage else module, stage.chunks if stage else {0: whole}, loss, stage=stage)
         self.module, self.optimizer = module, synchronizer.optimizers
-        self.levers = model.levers
+        self.levers, self.batch_norm = model.levers, model.batch_norm
+        self._meetings: LayerMeetings | None = None  # of the BatchNorm layers, in a step that synchronises them
         self.joins_samples = bool(model.levers) and not kind_of(task).pads
         self._current = SeededDraws(0, 0)
         self._task, self.synchronizer, self._terms = task, synchronizer, terms
@@ -156,8 +161,10 @@ class TaskEngine(LoopChunks, EngineDefaults):
             stage.check_modes()
             kinds = {_kind(part.inputs) for part in self._prepared.values()}
             plan.stage_messages.begin(None if len(kinds) > 1 or self.joins_samples else max(kinds, default=0))
+        self._meetings = meetings_of(self.module) if trains and self.batch_norm.is_shared else None
         with (
             attention_backends(self.task),
+            self._meetings.step() if self._meetings else nullcontext(),
             synchronizer.batch(steps_next=True) if trains else nullcontext(),
             stage.batch(self.module, plan, self.task.loss) if stage else nullcontext(),
         ):
@@ -264,6 +271,8 @@ class TaskEngine(LoopChunks, EngineDefaults):
     ) -> Any:
         if not self._stage:
             self._current = self._seeded[id(forward_pass)]
+        if self._meetings:
+            between_passes(self._meetings, forward_pass.result)
         return super()._backward(forward_pass, gradient, run)
 
     def _some_samples(self, batch: CollatedBatch, own: slice) -> Any:

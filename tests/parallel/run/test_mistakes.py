@@ -44,7 +44,7 @@ class Row(NamedTuple):
 
 MISTAKES = {
     "none": Row(edit=("", "")),
-    "batch norm": Row(note="batch-norm-by-rank"),
+    "batch norm": Row(note="batch-norm-by-rank", ways=("loop", *ADOPTED)),
     "eval": Row("learns-in-evaluation-mode"),
     "last batch": Row("last-batch-too-small", ways=("factory", "task", "loop")),
     "same batch": Row("replicas-same-batch", ways=("task", "loop", *ADOPTED)),

@@ -217,7 +217,7 @@ def test_images_are_decoded_once_for_the_node(group, folder, monkeypatch, worker
 def test_synchronised_batch_norm_gives_the_steps_of_one_process(group, folder):
     settings = (*images(group, folder, "resnet"), "data.shuffle=false", "training.dtype=float64")
     settings += ("optimizer.name=sgd", "optimizer.lr=0.1", "training.batch_size=7", "training.max_steps=2")
-    train(folder, "run", *settings, "model.sync_batch_norm=true")
+    train(folder, "run", *settings)
     job = hpctrain.load_job(None, [*settings, f"model.pretrained={folder / 'model'}"])
     task = create_task(job)
     samples = task.datasets()[0]
@@ -255,13 +255,23 @@ def test_a_frozen_backbone_takes_images_of_another_size(group, folder, kind, set
     assert torch.allclose(*features, atol=1e-6) == ("freeze" in setting)
 
 
-@pytest.mark.parametrize(
-    ("setting", "message"),
-    [("model.sync_batch_norm=true", "has no BatchNorm"), ("data.image_size=20", "multiple of .* 8")],
-)
-def test_image_settings_that_do_not_fit_the_model_are_refused(group, folder, setting, message):
-    with pytest.raises(SettingsError, match=message):
-        train(folder, "run", *images(group, folder, "vit"), setting)
+def test_a_size_of_images_that_does_not_fit_the_model_is_refused(group, folder):
+    with pytest.raises(SettingsError, match=r"multiple of .* 8"):
+        train(folder, "run", *images(group, folder, "vit"), "data.image_size=20")
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_tokenizer_that_was_saved_with_padding_gives_all_ranks_one_cache(group, folder):
+    def save_with_padding():
+        path = str(save_model(folder / "model", "bert") / "tokenizer.json")
+        tokenizer = pytest.importorskip("tokenizers").Tokenizer.from_file(path)
+        tokenizer.enable_padding(length=20)
+        tokenizer.save(path)
+        write_jsonl(folder / "a.jsonl", [{"text": text, "label": "ab"[n % 2]} for n, text in enumerate(texts(20))])
+
+    on_first(group, save_with_padding)
+    settings = "task.kind=text_classification", f"data.path={folder / 'a.jsonl'}", "training.max_steps=2"
+    assert len(train(folder, "run", *settings)[1]) == 2
 
 
 def test_a_tagger_is_scored_by_entities(group, folder):

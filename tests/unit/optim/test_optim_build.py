@@ -192,3 +192,15 @@ def test_an_optimizer_lists_the_settings_that_it_takes(name: str) -> None:
     """One that is missing would be refused as without effect, while the optimizer uses its own default."""
     taken = signature(type(build_optimizer(Settings(name=name), []))).parameters.keys() & Settings.model_fields.keys()
     assert taken == {"lr", "weight_decay", *OPTIMIZER_FACTS[name].settings}
+
+
+@pytest.mark.parametrize("name", ["adamw", "sgd", "muon"])
+def test_vectors_can_be_spared_from_decay(name: str) -> None:
+    model = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.LayerNorm(2))
+    before = {key: weights.detach().clone() for key, weights in model.named_parameters()}
+    optimizer = build_torch_optimizer(Settings(name=name, weight_decay=0.5, decay_vectors=False), model.parameters())
+    set_lr_factors(optimizer, {"1.*": 2.0}, [*model.named_parameters()])
+    for weights in model.parameters():
+        weights.grad = torch.zeros_like(weights)
+    optimizer.step()
+    assert [key for key, weights in model.named_parameters() if not torch.equal(weights, before[key])] == ["0.weight"]

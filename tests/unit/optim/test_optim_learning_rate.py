@@ -27,6 +27,11 @@ def test_cosine_goes_from_the_whole_to_the_final_share() -> None:
     assert rates(Schedule(name="cosine", final_factor=0.1), 3) == pytest.approx([1, 0.55, 0.1])
 
 
+def test_linear_falls_from_the_end_of_the_warmup() -> None:
+    assert rates(Schedule(name="linear", warmup_steps=2), 6) == pytest.approx([0.5, 1, 0.75, 0.5, 0.25, 0])
+    assert rates(Schedule(name="linear", final_factor=0.2), 3) == pytest.approx([1, 0.6, 0.2])
+
+
 def test_warmup_stable_decay_falls_in_its_last_steps() -> None:
     settings = Schedule(name="warmup_stable_decay", warmup_steps=2, decay_steps=4, final_factor=0.2)
     assert rates(settings, 8) == pytest.approx([0.5, 1, 1, 1, 0.8, 0.6, 0.4, 0.2])
