@@ -69,7 +69,7 @@ check: $(CHECK_READY)  ## style, types, architecture rules, the site and its lin
 test: $(CORE_READY)  ## the core, after a small installation: five to eight minutes
 	$(IN_VENV) python -m scripts.tiers core
 
-test-stories: $(ALL_READY)  ## after make test: the other unit tests, a story of each feature, and the runs of all releases
+test-stories: $(ALL_READY)  ## after make test: the checks of the manual, a story of each feature, and the runs of all releases
 	$(IN_VENV) python -m scripts.tiers stories
 
 test-features: $(ALL_READY)  ## all quick tests and stories; or all tests of one: FEATURE=pipeline

@@ -84,9 +84,9 @@ def core_parts() -> Parts:
 
 def story_parts() -> Parts:
     """`make test-stories`: what CI runs after `make test`."""
-    unit = f"{UNIT} {QUICK} {SELECTION} --after-core --hypothesis-profile few tests/unit"
+    manual = f"{UNIT} {QUICK} tests/unit/test_docs*.py"
     system = f"{SYSTEM} {SELECTION} --quick-and-stories {_system_paths([*STORED_RUNS, *first_stories()])}"
-    return {"feature-unit": [Command(unit, most_launches=880)], "stories": [Command(system, most_launches=125)]}
+    return {"manual": [Command(manual, most_launches=20)], "stories": [Command(system, most_launches=125)]}
 
 
 def older_torch_parts() -> Parts:

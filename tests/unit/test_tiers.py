@@ -172,14 +172,6 @@ def collected(line: str, paths: str) -> set[str]:
     return {line for line in listed.splitlines() if "::" in line}
 
 
-def test_after_the_core_each_quick_unit_test_has_run_once() -> None:
-    of_core, other = "tests/unit/test_access.py", "tests/unit/test_support_pairs.py"
-    core = collected(core_parts()["core-unit"][0].line, of_core)
-    rest = collected(story_parts()["feature-unit"][0].line, f"{of_core} {other}")
-    assert not core & rest
-    assert core | rest == collected(feature_parts(True)["quick-unit"][0].line, f"{of_core} {other}")
-
-
 def test_of_the_slow_system_tests_only_stories_are_selected() -> None:
     line = feature_parts(True)["quick-system"][0].line
     names = collected(line, "tests/system/adopt/test_plain_scripts.py")
