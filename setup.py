@@ -52,7 +52,7 @@ setup(
         "torch": ["torch>=2.8.0a0"],
         "cupy-cuda12x": ["cupy-cuda12x>=13.6"],
         "cupy-cuda13x": ["cupy-cuda13x>=13.6"],
-        "data": ["h5py>=3.11", "pillow>=10", "pyarrow>=16"],
+        "data": ["h5py>=3.11; python_version < '3.15'", "pillow>=10", "pyarrow>=16"],
         "fields": [
             "cftime>=1.6.3",
             # It only checks files, and has no wheel for Python 3.15. Older wheels clash with netCDF4's HDF5.

@@ -180,6 +180,8 @@ def _lack(folder: Path, for_images: bool, with_weights: bool) -> str:
         return "is an adapter: name a whole model, such as one that was exported with its adapter merged"
     if not (folder / "config.json").exists():
         return "has no config.json: name a folder that save_pretrained() has written"
+    if b'"pretrained_cfg"' in (folder / "config.json").read_bytes():
+        return "is a model of timm, and not of transformers: return timm.create_model(...) from model.factory or a task"
     if missing := [file.name for file in weight_files(folder) if with_weights and not file.exists()]:
         return f"has no {missing[0]}; pickled weights (.bin) are not read: convert them with save_pretrained()"
     if not any(any(folder.glob(pattern)) for pattern in (_PROCESSORS if for_images else _TOKENIZERS)):

@@ -16,6 +16,7 @@ from torch.nn.functional import scaled_dot_product_attention
 
 from hpctrain.pretrained.torch_token_layout import TokenLayout, lay_out
 from hpctrain.torch_support import internals
+from hpctrain.torch_support.torch_attention_backends import without_attention_plans
 from hpctrain.torch_support.torch_autograd import PROFILED_ATTENTION
 
 _WIDTH_MULTIPLE = 8  # scaled_dot_product_attention pads other heads for the kernel, but varlen_attn does not
@@ -77,7 +78,8 @@ def is_one_call_right(form: AttentionForm, dtype: torch.dtype, device: torch.dev
     query /= form.scale * width**0.5 if form.scale else 1  # large scores would amplify the rounding
     inputs = [tensor.to(device, dtype).requires_grad_() for tensor in (query, key, value)]
     for window in (None, _TRIAL_WINDOW) if form.has_window else (None,):
-        with torch.enable_grad(), torch.autocast(device.type, enabled=False):
+        # With the kernels that training uses: by default, an H100 would take cuDNN here.
+        with torch.enable_grad(), torch.autocast(device.type, enabled=False), without_attention_plans():
             row = attend_in_one_call(
                 inputs[0], inputs[1], inputs[2], layout.to(device), scale=form.scale, window=window
             )

@@ -35,6 +35,8 @@ from hpctrain.train.trainer import Trainer
 if TYPE_CHECKING:
     from hpctrain.services.stage.staged import StagedCopies
 
+_WEIGHTS_FOR_ADVICE = 10**6  # the step of a smaller model is mostly not matrix products
+
 
 def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: Task | None = None) -> Trainer:
     """The trainer of a job, before `resume`. All ranks.
@@ -165,9 +167,10 @@ def _unused_arithmetic(job: Job, engine: Engine) -> list[str]:
         settings = "training.precision=bf16_mixed or training.tf32=true" if may_mix else "training.tf32=true"
         return [f"float32 matrix products do not use this GPU's tensor cores: they are faster with {settings}"]
     instructions = bfloat16_instructions()
-    if not (instructions and may_mix) or any(weights.dtype.itemsize == 2 for weights in engine.module.parameters()):
+    sizes = [weights.numel() for weights in engine.module.parameters() if weights.dtype.itemsize > 2]
+    if not (instructions and may_mix) or sum(sizes) < _WEIGHTS_FOR_ADVICE:
         return []
-    return [f"this processor has {instructions}: larger models train faster with training.precision=bf16_mixed"]
+    return [f"this processor has {instructions}: the model may train faster with training.precision=bf16_mixed"]
 
 
 def job_task(job: Job, run: Run, staged: StagedCopies | None, own: Task | None) -> JobTask:

@@ -110,7 +110,7 @@ class _ProcessGroup:
 
 
 def nccl_group_class() -> Any:
-    """torch's process group for NCCL: the older class as long as torch has it. Raises EnvironmentProblem."""
+    """torch's process group for NCCL, under either of its names. Raises EnvironmentProblem."""
     if internals.has("nccl_group"):
         return internals.nccl_group
     if internals.has("nccl2_group"):
@@ -169,7 +169,7 @@ class TorchNccl(_ProcessGroup):
             return partial(self._has_reached, torch.cuda.current_stream().record_event())
 
     def error(self) -> str:
-        """torch's watchdog sets it a minute before it ends the process."""
+        """torch's watchdog sets it some seconds before it ends the process."""
         group = self.process_group
         return "" if group is None else _ERRORS.get(group.get_error().name, "")
 

@@ -320,5 +320,5 @@ def import_for(source: str, module: str, package: str) -> Any:
     except ImportError as error:
         raise EnvironmentProblem(
             f'data.source = "{source}" needs {package}, which cannot be imported ({error}); '
-            "install it with: pip install hpctrain[data]"
+            f"install it with: pip install hpctrain[data] {package}"
         ) from error

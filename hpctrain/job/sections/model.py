@@ -114,6 +114,7 @@ class Model(SectionWithOptions):
         privacy=SafeValues(
             ("auto", False), "statistics of the samples would be used and stored without noise; omit it"
         ),
+        traits=Trait.ANY_TASK,
     )
     options: dict[str, Any] = setting(
         {},

@@ -75,6 +75,7 @@ def test_a_checkpoint_continues_in_the_other_format(group, folder):
         ("flags : avx512_bf16 amx_bf16", "model.kind=mlp", "AMX"),
         ("Features : sve bf16", "model.kind=mlp", "Arm BF16"),
         ("flags : avx2", "model.kind=mlp", ""),
+        ("flags : avx512_bf16 amx_bf16", "model.hidden=[8]", ""),
         ("flags : avx512_bf16", "training.precision=bf16_mixed", ""),
         ("flags : avx512_bf16", "model.engine=numpy", ""),
     ],
@@ -82,7 +83,7 @@ def test_a_checkpoint_continues_in_the_other_format(group, folder):
 def test_the_header_names_unused_instructions(group, folder, tmp_path, monkeypatch, flags, setting, named):
     (tmp_path / "cpuinfo").write_text(flags)
     monkeypatch.setattr(build_trainer, "bfloat16_instructions", lambda: bfloat16_instructions(tmp_path / "cpuinfo"))
-    notes = train(group, folder, setting, "training.max_steps=1").notes
+    notes = train(group, folder, "model.kind=mlp", "model.hidden=[1000,1000]", setting, "training.max_steps=1").notes
     assert [note.partition(":")[0] for note in notes] == [f"this processor has {named}"] * bool(named)
 
 

@@ -67,6 +67,7 @@ def start_job(world, folder, program, way, steps):
         settings = ["model.factory=program:network", "data.source=csv", f"data.path={folder}/points.csv"]
         settings.append("data.test_fraction=0")
     settings += [f"training.batch_size={program.BATCH_SIZE}", "training.epochs=3", "training.on_nan=skip"]
+    settings.append("model.sync_batch_norm=false")
     with patch("hpctrain.train.stops.JobStops.after_step", lambda stops, *_, **__: stops._run.num_steps == steps):
         return train(world, folder / "run", *settings)
 

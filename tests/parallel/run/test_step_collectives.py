@@ -22,6 +22,7 @@ from scripts.step_collectives import COUNTS
 
 pytestmark = pytest.mark.mpi(min_size=2)
 COMMON = "run.curves=false run.progress=none run.log_every=1 training.batch_size=16 training.max_steps=7"
+COMMON += " model.sync_batch_norm=false"  # the BatchNorm of the models stands for any buffer
 STEADY = 5  # so many steps precede the one that is counted
 ON_TWO_RANKS = partial(pytest.param, marks=pytest.mark.most_ranks(2))
 each_loss = partial(nn.functional.cross_entropy, reduction="none")
