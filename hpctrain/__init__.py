@@ -144,5 +144,10 @@ def _check_mpi(mpi: ModuleType) -> None:
     import_module("hpctrain.launch.lone_mpi").check_import(mpi)
 
 
+def _protect_workers(_: ModuleType) -> None:
+    import_module("hpctrain.launch.workers").protect_workers_of_rank()
+
+
 after_import("mpi4py.MPI", _check_mpi)
+after_import("multiprocessing.util", _protect_workers)
 after_import("pdb", _adapt_pdb)  # here, because a script may have a breakpoint before it joins the other ranks

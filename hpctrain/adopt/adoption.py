@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable
 from contextlib import chdir
 from functools import partial, wraps
+from math import inf
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -22,6 +23,7 @@ from typing import Any
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.cli_config import adapt_cli
 from hpctrain.adopt.first_failure import DeathNotice, end_after_failure
+from hpctrain.adopt.meeting import Meeting
 from hpctrain.adopt.mpi_calls import mpi_kept_open
 from hpctrain.adopt.optimizer_steps import OptimizerSteps
 from hpctrain.adopt.plain_loop import PlainLoop
@@ -29,12 +31,15 @@ from hpctrain.adopt.rendezvous import gloo_network, torchrun_variables
 from hpctrain.adopt.signals import BackendConnections
 from hpctrain.adopt.trainer_gate import LIBRARIES, TrainerGate
 from hpctrain.base.import_hooks import after_import, before_import_statement, hide_until_imported
+from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError, Preempted
 from hpctrain.launch.environment import given_settings, set_variables, thread_variables
 from hpctrain.launch.preload import run_program
 from hpctrain.launch.user_script import BACKEND_MODULE, UserScript
 from hpctrain.launch.world import World
 from hpctrain.torch_support import patches
+
+_SECONDS_FOR_FIRST_STEP = 8.0  # of the other ranks, which have usually just exchanged their gradients
 
 
 class Adoption:
@@ -48,6 +53,8 @@ class Adoption:
         self._pid = os.getpid()
         self._run: AdoptedRun | None = None
         self._may_open_own_run = False
+        self._meeting = Meeting(world.comm)
+        self._are_steps_counted = True
         self._connections = BackendConnections()
         self._loop = PlainLoop(script, world, lambda: self._is_left_alone)
         self._gates = [TrainerGate(library, self.open_run) for library in LIBRARIES]
@@ -96,7 +103,7 @@ class Adoption:
             gate.check_installed(run)
 
     def _adapt_torch(self, torch: ModuleType) -> None:
-        OptimizerSteps(self.open_run, self._loop, self._check_gates).install()
+        OptimizerSteps(self._open_run_at_step, self._loop, self._check_gates).install()
         if torch.distributed.is_available():
             patches.replace(patches.PROCESS_GROUP, *[self._opening_run] * len(patches.PROCESS_GROUP.targets))
 
@@ -115,17 +122,36 @@ class Adoption:
         """Whether this is a forked child, or the script has opened a run of its own."""
         return os.getpid() != self._pid or (self._run is None and self._world.startup.has_run)
 
+    def _may_have_run(self) -> bool:
+        """Whether this thread may open the run, or use it."""
+        if self._is_left_alone or threading.current_thread() is not threading.main_thread():
+            return False
+        # Each optimizer step asks, and the search reads all modules.
+        if self._run is None and not self._may_open_own_run:
+            modules = _modules_with_hpctrain()
+            self._may_open_own_run = any(map(_names_a_run, modules)) if self._may_import_hpctrain else bool(modules)
+        return not self._may_open_own_run
+
+    def _open_run_at_step(self) -> AdoptedRun | None:
+        """As `open_run`, unless some ranks make no step: they may be waiting for this rank, in a call of the script."""
+        if self._run is None:
+            if not (self._are_steps_counted and self._may_have_run()):
+                return None
+            may_communicate = "mpi4py" in sys.modules or self._may_import_hpctrain
+            self._are_steps_counted = self._meeting.attend(_SECONDS_FOR_FIRST_STEP if may_communicate else inf)
+            if not self._are_steps_counted:
+                if self._world.group.rank == 0:
+                    say("hpctrain: not all ranks have called optimizer.step(), so no step is counted", file=sys.stderr)
+                return None
+        return self.open_run()
+
     def open_run(self) -> AdoptedRun | None:
         """The run of the script; None if it is to be left alone. The first call needs all ranks."""
-        if self._is_left_alone or threading.current_thread() is not threading.main_thread():
+        if not self._may_have_run():
             return None
         if self._run is None:
-            # Each optimizer step asks, and the search reads all modules.
-            if not self._may_open_own_run:
-                modules = _modules_with_hpctrain()
-                self._may_open_own_run = any(map(_names_a_run, modules)) if self._may_import_hpctrain else bool(modules)
-            if self._may_open_own_run:
-                return None
+            self._meeting.attend()
+            self._meeting.close()
             self._run = AdoptedRun(self._script.name)
             self._run.step_parts.sees_messages = not self._may_import_hpctrain
             arguments, sys.argv = sys.argv, self._script.command

@@ -38,7 +38,6 @@ from hpctrain.launch.newest_placeholder import expand, option_names, patterns_in
 from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.resume_advice import newest_save, pattern_of, resume_advice
 from hpctrain.launch.saved_files import folders_in, looks_like_save, saved_since
-from hpctrain.launch.stop_relay import SECONDS_FOR_LAUNCHER
 from hpctrain.launch.supervision import current_orders, supervision
 from hpctrain.launch.user_script import UserScript
 from hpctrain.launch.world import World
@@ -233,13 +232,11 @@ class PlainLoop:
         return self._run is None and has_heard_stop()
 
     def _forward_request(self) -> None:
-        """No launcher sends SIGTERM for a request, and not every one passes SIGUSR1 on: see `StopRelay`."""
+        """As `StopRelay` does once the run is open."""
         handled = handled_signals()
         if self._told_handler or not handled or not order_of_supervisor():
             return
         number = signal.SIGUSR1 if signal.SIGUSR1 in handled else signal.SIGTERM
-        if number is signal.SIGUSR1 and (self._is_over.wait(SECONDS_FOR_LAUNCHER) or self._run):
-            return
         self._told_handler = signal.getsignal(number)
         os.kill(self._pid, number)
 

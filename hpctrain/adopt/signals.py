@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
 
-from hpctrain.launch.stop_relay import SECONDS_FOR_LAUNCHER, StopRelay
+from hpctrain.launch.stop_relay import StopRelay
 from hpctrain.launch.supervision import StopOrder
 from hpctrain.resilience.stop_request import StopRequest
 
@@ -36,7 +36,7 @@ class SharedStopRequest(StopRequest):
         self._has_got_sigterm = False
         threading.Thread(target=self._listen, args=(reader,), name="hpctrain signals", daemon=True).start()
         os.register_at_fork(after_in_child=self._leave_child_alone)
-        self._relay = StopRelay(self.__bool__, SECONDS_FOR_LAUNCHER)  # a script's handler may save at each signal
+        self._relay = StopRelay(self.__bool__)
         return self
 
     def __exit__(self, *_: object) -> None:

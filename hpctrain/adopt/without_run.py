@@ -13,6 +13,7 @@ from contextlib import ExitStack
 from hpctrain.adopt.stop_handlers import has_heard_stop
 from hpctrain.errors import Preempted
 from hpctrain.launch.preload import run_program
+from hpctrain.launch.stop_relay import StopRelay
 from hpctrain.launch.user_script import UserScript
 from hpctrain.launch.world import AFTER_INIT, World
 
@@ -25,6 +26,8 @@ class ScriptWithoutRun:
         self._pid = os.getpid()
         self._world: World | None = None
         self._at_end = ExitStack()
+        self._relay = StopRelay(lambda: self._world is not None)  # until the script joins the ranks, if it ever does
+        self._at_end.callback(self._relay.close)
 
     def run_script(self) -> int:
         """Returns the exit code, unless the script raises."""

@@ -59,6 +59,7 @@ _LONGEST_SLEEP = 5e-4
 
 _OPEN_WINDOWS: list[MpiWindow] = []  # oldest first, so that all ranks free them in the same order
 _LAST_MEETING: list[MPI.Intracomm] = []  # at most one: a communicator of all ranks, which is used for nothing else
+BEFORE_FINALIZE: list[Callable[[], None]] = []  # these end the threads that call MPI
 
 
 def _wait(test: Callable[[], bool]) -> None:
@@ -160,6 +161,8 @@ def _finalize_key() -> int:
     """
 
     def meet_and_free(*_: object) -> None:
+        while BEFORE_FINALIZE:
+            BEFORE_FINALIZE.pop()()
         if _LAST_MEETING:
             idle().until(_LAST_MEETING[0].Ibarrier().Test)
             _LAST_MEETING.pop().Free()

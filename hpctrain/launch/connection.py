@@ -79,8 +79,8 @@ def watch_end(comm: Communicator, of: MPI.Intracomm | None) -> None:
         return
     mpi.free_windows_in_finalize()
     # Under `python -m mpi4py`, a rank that exits with an error ends all others at its very end: it must not wait.
-    if mpi.arrange_last_meeting(of, can_wait="mpi4py.run" not in sys.modules):
-        mpi_end().watch(prints=comm.rank == 0)
+    meets = mpi.arrange_last_meeting(of, can_wait="mpi4py.run" not in sys.modules)
+    mpi_end().watch(prints=comm.rank == 0, meets=meets)
 
 
 def _is_srun_without_pmi(launcher: Launcher) -> bool:

@@ -377,6 +377,11 @@ def prepare_mpi(launcher: Launcher, crowded: bool = False, environ: MutableMappi
     environ.update(mpi_defaults.defaults_for(mpi_defaults.loaded_libmpi(), on_one_node, crowded, environ))
 
 
+def leave_mpi_unstarted(environ: MutableMapping[str, str] = os.environ) -> None:
+    """An import of mpi4py.MPI then does not call MPI_Init, whatever the script sets in `mpi4py.rc`."""
+    environ["MPI4PY_RC_INITIALIZE"] = "false"
+
+
 def chosen_threads(threads: int, environ: Mapping[str, str] = os.environ) -> int:
     """Threads of a rank set by the user: by run.threads, else by OMP_NUM_THREADS; 0 if not set."""
     return threads or _number(environ.get("OMP_NUM_THREADS")) or 0

@@ -15,9 +15,10 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import cache
+from functools import cache, cached_property
 
 from hpctrain.base.native_timer import Start, call_timer, exit_timer, print_timer
+from hpctrain.errors import Preempted
 from hpctrain.launch.exit_code import ExitCode
 
 _FEWEST_SECONDS = 15  # other ranks may still be ending their interpreters, which takes seconds after an import of torch
@@ -37,11 +38,25 @@ class MpiEnd:
         self.code: int | None = None
         self._code_of_script: ExitCode | None = None
         self._pid = 0
-        self._prints = False
+        self._prints = self._meets = False
 
-    def watch(self, *, prints: bool) -> None:
-        """Act at the end of this process, which has joined other ranks by MPI. One of them `prints`."""
-        self._prints = prints
+    @property
+    def failure_code(self) -> int:
+        """The code with which the script has exited, if it is known to mean an error; else 0. For exit handlers."""
+        if self.code is not None or self._exit_code == Preempted.exit_code:  # all ranks have agreed on these
+            return 0
+        return self._exit_code or 0
+
+    @cached_property
+    def _exit_code(self) -> int | None:
+        return self._code_of_script.take() if self._code_of_script else None
+
+    def watch(self, *, prints: bool, meets: bool) -> None:
+        """Act at the end of this process, which has joined other ranks by MPI. One of them `prints`.
+
+        `meets`: whether all ranks of the launch wait for each other before MPI_Finalize.
+        """
+        self._prints, self._meets = prints, meets
         if self._code_of_script is None:
             self._code_of_script, self._pid = ExitCode(), os.getpid()
             # Handlers that the program has registered earlier run after ours. But Python releases the arguments of
@@ -51,9 +66,8 @@ class MpiEnd:
     def _end(self) -> None:
         from hpctrain.comm import mpi
 
-        assert self._code_of_script is not None
-        code = self._code_of_script.take()
-        if self._pid != os.getpid():  # a forked process
+        code = self._exit_code
+        if self._pid != os.getpid() or not self._meets:  # a forked process has another id
             return
         for stream in (sys.stdout, sys.stderr):
             with suppress(OSError, ValueError, AttributeError):  # it is broken, closed or None

@@ -1,7 +1,7 @@
-"""Brings a supervisor's stop request to a rank whose launcher does not pass the signal on.
+"""Brings a supervisor's stop request to a rank: the rank finds it in a file, and signals itself.
 
-Intel MPI's `mpirun` is a shell script, as are the wrappers of some centres and containers, and a shell keeps a signal
-to itself. So the supervisor also writes its request into a file, and a rank that finds it there signals itself.
+A signal to the launcher would not do. mpirun and srun pass it on to every process that a rank has started, and most
+programs die of it. A launcher that is a shell script, as Intel MPI's `mpirun` is, does not pass it on at all.
 """
 
 from __future__ import annotations
@@ -15,18 +15,16 @@ from hpctrain.launch.environment import detect_launcher
 from hpctrain.launch.supervision import Supervision, supervision
 from hpctrain.resilience.stop_request import StopRequest
 
-SECONDS_FOR_LAUNCHER = 3.0  # to pass a signal on; more than the supervisor takes to repeat it
-
 _LOOKS_PER_SECOND = 200  # of all ranks together, at a file system that they may share
-_SHORTEST_PAUSE = 0.5
+_SHORTEST_PAUSE = 0.1
 
 
 class StopRelay:
-    """A thread that sends this process SIGUSR1, at most once. Without a supervisor it does nothing."""
+    """A thread that sends this process SIGUSR1 once, when it has a handler. Without a supervisor it does nothing."""
 
-    def __init__(self, has_heard: Callable[[], bool], patience: float = 0.0) -> None:
-        """`has_heard`: whether a signal has arrived. `patience`: the seconds that the launcher's signal may take."""
-        self._has_heard, self._patience = has_heard, patience
+    def __init__(self, has_heard: Callable[[], bool]) -> None:
+        """`has_heard`: whether a signal has arrived already, as Slurm's SIGTERM does."""
+        self._has_heard = has_heard
         self._is_closed = threading.Event()
         if files := supervision():
             threading.Thread(target=self._watch, args=(files,), name="hpctrain stop relay", daemon=True).start()
@@ -36,11 +34,13 @@ class StopRelay:
         self._is_closed.set()
 
     def _watch(self, files: Supervision) -> None:
-        pause = max(_SHORTEST_PAUSE, (detect_launcher().size or 1) / _LOOKS_PER_SECOND)
-        while not files.read_stop():
+        launcher, pause = detect_launcher(), _SHORTEST_PAUSE
+        if launcher.rank:  # a run stops as soon as one rank has heard the request
+            pause = max(pause, (launcher.size or 1) / _LOOKS_PER_SECOND)
+        while not (files.read_stop() and callable(signal.getsignal(signal.SIGUSR1))):
             if self._is_closed.wait(pause):
                 return
-        if not self._is_closed.wait(self._patience) and not self._has_heard():
+        if not self._is_closed.is_set() and not self._has_heard():
             os.kill(os.getpid(), signal.SIGUSR1)
 
 

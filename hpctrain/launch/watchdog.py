@@ -59,8 +59,12 @@ class Watchdog:
         )
         watch.watch_for(seconds, then, log)
         watch.begin()
-        # With MPI and Gloo, ranks can only end together anyway; a local rank that waited would delay the others.
-        atexit.register(watch.end_together if local_process() is None else watch.end)
+        if local_process() is not None:  # a local rank that waited would delay the others
+            atexit.register(watch.end)
+            return
+        atexit.register(lambda: watch.end_together(mpi_end().failure_code))
+        if mpi := sys.modules.get("hpctrain.comm.mpi"):  # the script may call MPI.Finalize() itself
+            mpi.BEFORE_FINALIZE.append(watch.end_together)
 
     def watch_peers(self, node: Communicator, then: Then) -> None:
         """From now on call `then`, in a thread, when the next rank of this node has been killed. All ranks of `node`.

@@ -31,6 +31,7 @@ from hpctrain.launch.open_files import raise_open_files_limit
 from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.startup import Startup
 from hpctrain.launch.worker_import import check_not_imported_by_worker
+from hpctrain.launch.workers import protect_workers
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.resilience.fatal import end_for_lost_rank, end_world, end_world_on_exceptions
 
@@ -157,6 +158,7 @@ def join(
     """
     startup, launcher = Startup(), detect_launcher()
     check_not_imported_by_worker(launcher)
+    protect_workers()
     check_plan(launcher.size, launcher.name)
     raise_open_files_limit()
     notes = notes_on_override() + notes_on_compat()

@@ -30,6 +30,7 @@ from hpctrain.base.printable import say
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.flight_recorder import FlightRecorder
 from hpctrain.errors import CommunicationError, DeadlockError
+from hpctrain.resilience.peers import has_reported
 from hpctrain.resilience.rank_status import NUM_BYTES, RankStatus
 from hpctrain.resilience.stall_report import RanksView, device_errors, headline, report, report_of_errors
 from hpctrain.resilience.status_links import StatusLinks, blocks_of, bundle_bytes, ends_of, pack, unpack
@@ -41,6 +42,7 @@ _LOOK_SECONDS = 1.0  # time between two looks at the newest call of this rank, a
 _URGENT_LOOKS = 3  # number of looks at the same call after which the others are told
 _DEADLOCK_SECONDS = 5.0  # time in a call that can never end until this is reported: the other ranks send their status
 _ABORT_SECONDS = 1.0  # time in which a launcher ends the other ranks after one has aborted
+_SECONDS_AFTER_FAILURE = 15.0  # for the others to end, after this rank has exited with an error
 
 _SILENT = 3.5  # a rank without a message for this number of beats is silent
 
@@ -90,6 +92,7 @@ class StallWatch:
         self._is_deadlock = False  # whether there seems to be one, which is not reported yet
         self._has_reported_errors = False
         self._ended = False
+        self._failure: tuple[int, float] | None = None  # the exit code of this rank, and when it ends the others
         self._over = False
         self._wake = threading.Event()
         self._thread = threading.Thread(target=self._run, name="hpctrain stall watch", daemon=True)
@@ -110,13 +113,16 @@ class StallWatch:
         self._wake.clear()
         self._thread.start()
 
-    def end_together(self) -> None:
+    def end_together(self, failure_code: int = 0) -> None:
         """End of the program: keep watching until all ranks have ended, then complete all messages. All ranks.
 
-        Use it if ranks can only end together, as with MPI.
+        Use it if ranks can only end together, as with MPI. With a `failure_code`, this rank ends the others if they do
+        not end soon: they may wait for it in a call that the watch does not see, such as one of mpi4py.
         """
-        if self._pid == os.getpid() and self._can_communicate():
+        if self._pid == os.getpid() and not self._over and self._can_communicate():
             self._ended = True
+            if failure_code:
+                self._failure = failure_code, time.perf_counter() + _SECONDS_AFTER_FAILURE
             self._wake.set()
             self._comm.idle_barrier()
             self._stop_thread()
@@ -161,6 +167,8 @@ class StallWatch:
             self._wake.clear()
             if self._over:
                 return
+            if self._failure and time.perf_counter() > self._failure[1]:
+                self._end_others(self._failure[0])
             awaited, error = self._recorder.on_device()
             is_urgent = is_urgent or bool(error)
             now, before, call = time.perf_counter(), call, awaited.index if awaited else self._recorder.open_call
@@ -170,6 +178,16 @@ class StallWatch:
                 due = now + self._beat_seconds
             elif self._listen(now):
                 self.beat(now, is_answer=True)
+
+    def _end_others(self, code: int) -> None:
+        has_reported()
+        with contextlib.suppress(OSError):
+            say(
+                f"hpctrain: rank {self._comm.rank} of {self._comm.size} has exited with code {code}, and other ranks "
+                f"have not ended within {_SECONDS_AFTER_FAILURE:.0f} s, so the job ends",
+                file=sys.stderr,
+            )
+        self._comm.abort(code)
 
     @property
     def _beat_seconds(self) -> float:

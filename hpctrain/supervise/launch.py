@@ -148,10 +148,6 @@ class Launch:
             return self._process.wait(seconds)
         return None
 
-    def ask_to_stop(self) -> None:
-        """The quick way. If a wrapper keeps this signal to itself, `StopRelay` brings the request to the ranks."""
-        self._process.send_signal(signal.SIGUSR1)
-
     def end(self) -> None:
         """End what is left on this node."""
         if not self._is_local and self._process.poll() is None:

@@ -14,6 +14,7 @@ import re
 import select
 import shlex
 import shutil
+import signal
 import sys
 import time
 from contextlib import suppress
@@ -60,7 +61,6 @@ _RESCUE = ("-m", "hpctrain.run.rescue")
 _SECONDS_TO_RESCUE = 1800.0
 _LOOK_SECONDS = 0.2
 _FAILURE_SECONDS = 0.02  # between looks at only the file of a failure
-_ASK_SECONDS = 2.0  # a stop request is repeated, because ranks that are still starting ignore it
 _SECONDS_AFTER_FAILURE = 60.0  # for the ranks of a job to end; a script may have caught it
 _SECONDS_AFTER_STOP = 20.0  # for the reports of a job that has saved, which must not delay its requeue
 _SECONDS_BEFORE_STANDBY = 3.0  # of steps: a short run needs none
@@ -248,15 +248,16 @@ class Supervisor:
     def _attend(self, launch: Launch) -> Outcome:
         """Return when the launch has ended, or must be ended."""
         started = stepless_at = sound_at = time.monotonic()
-        stalls, asked_at = StallCheck(started, self._patience), 0.0
+        stalls = StallCheck(started, self._patience)
         while True:
             code, now = _wait_a_moment(launch), time.monotonic()
             outcome = Outcome.so_far(launch.files, code, now - started)
             for run in outcome.runs:  # a script names its settings itself
                 self.restrict_output(Access(run.private, run.group))
             stepless_at = stepless_at if outcome.step else now
-            has_stopped = outcome.status == "preempted"
-            sound_at = sound_at if (outcome.failure or has_stopped) and not self._program.is_script else now
+            has_stopped = self._only_has_to_exit(outcome)
+            if not (has_stopped or (outcome.failure and not self._program.is_script)):
+                sound_at = now
             if code is not None or now - sound_at > (_SECONDS_AFTER_STOP if has_stopped else _SECONDS_AFTER_FAILURE):
                 return outcome
             if cause := self._trouble(launch, outcome, stalls):
@@ -264,17 +265,20 @@ class Supervisor:
                 return outcome
             self._write_stop_order(launch.files)
             self._pass_on_input(launch.files)
-            if self._stop and now - asked_at > _ASK_SECONDS and not has_stopped:
-                launch.ask_to_stop()
-                is_heard = any(run.is_adopted for run in outcome.runs)  # a script's handler may save at each signal
-                asked_at = inf if is_heard else now
             is_training = now - stepless_at > _SECONDS_BEFORE_STANDBY and not outcome.status
             if is_training and not isinstance(launch, ForkServer) and self._wants_standby(outcome):
                 with suppress(HpctrainError):  # the run goes on without one
                     self._standby = self._new_standby(launch, outcome.runs[-1].imports)
 
+    def _only_has_to_exit(self, outcome: Outcome) -> bool:
+        """Whether the run is saved and the ranks are to stop, so that a hang in their exit must not be waited for."""
+        if not self._program.is_script:
+            return outcome.status == "preempted" or (outcome.status == "completed" and bool(self._stop))
+        # A script goes on after its run. After the warning of a time limit, it may use the time that is left.
+        return outcome.status in ("preempted", "completed") and self._stop.signal not in (None, signal.SIGUSR1)
+
     def _write_stop_order(self, files: Supervision) -> None:
-        """A launcher may keep SIGUSR1 from the ranks, and that signal does not say how much time is left."""
+        """For `StopRelay`. The launcher gets no signal: it would pass that on to every process that a rank started."""
         if self._stop.signal is None:
             return
         order, earlier = StopOrder.of(self._stop.signal), self._stop_order
@@ -363,6 +367,8 @@ class Supervisor:
         policy, code, is_script = self._policy, outcome.code, self._program.is_script
         if outcome.status == "completed" and not is_script:
             return 0
+        if outcome.status == "completed" and code is None and self._stop and outcome.runs[-1].is_adopted:
+            return 0  # such a run is completed only at the end of its script
         if outcome.status == "preempted" or (code == STOPPED and outcome.status != "failed"):
             return STOPPED
         is_refused = code == BAD_INPUT or (code != 0 and outcome.failure.get("exit_code") == BAD_INPUT)

@@ -113,6 +113,24 @@ def test_an_exit_under_mpi4pys_runner_still_ends_all_ranks(launch):
     assert launch("python", "-m", "mpi4py", "-c", script, ranks=2).returncode == 3
 
 
+def test_a_script_may_finalize_while_another_rank_is_late(launch):
+    script = "import time, hpctrain\nfrom mpi4py import MPI\ntime.sleep(3 * hpctrain.init().rank)\nMPI.Finalize()"
+    done = launch("python", "-m", "mpi4py", "-c", script, ranks=2)
+    assert done.returncode == 0, done.stderr
+
+
+def test_an_exit_with_an_error_ends_ranks_that_wait_in_mpi4py(launch):
+    script = """
+import sys, hpctrain
+from mpi4py import MPI
+from hpctrain.resilience import stall
+stall._SECONDS_AFTER_FAILURE = 1
+sys.exit(3) if hpctrain.init().rank else MPI.COMM_WORLD.Barrier()
+"""
+    done = launch("python", "-c", script, ranks=2)
+    assert (done.returncode, done.stderr.count("rank 1 of 2 has exited with code 3")) == (3, 1), done.stderr
+
+
 def test_a_rank_that_leaves_out_its_own_finalize_ends_the_job(launch, tmp_path):
     (tmp_path / "own.py").write_text("""
 import sys

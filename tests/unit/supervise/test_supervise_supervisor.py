@@ -119,6 +119,13 @@ def test_a_job_that_has_saved_for_a_stop_is_not_waited_for(supervise, monkeypatc
     assert not (tmp_path / "reported").exists()
 
 
+@pytest.mark.parametrize(("words", "code"), [((), 0), (SCRIPT, 75)])  # a script may have work left after its run
+def test_sigterm_ends_ranks_that_hang_after_their_run(supervise, monkeypatch, tmp_path, words, code):
+    monkeypatch.setattr("hpctrain.supervise.supervisor._SECONDS_AFTER_STOP", 0.0)
+    assert supervise("says completed; kill -TERM $PPID; sleep 60; touch ended", *words)[0] == code
+    assert not (tmp_path / "ended").exists()
+
+
 def test_a_summary_that_cannot_be_read_is_not_replaced(supervise, monkeypatch, tmp_path):
     read_bytes = Path.read_bytes
 
