@@ -12,6 +12,8 @@ from functools import partial, reduce
 from importlib import import_module
 from typing import Any, Literal
 
+from hpctrain.base.signatures import signature_of
+
 
 @dataclass(frozen=True)
 class LibraryName:
@@ -230,7 +232,7 @@ def _has_parameters(name: LibraryName, method: Any) -> bool:
     if not callable(method):
         return False
     try:
-        parameters = [*inspect.signature(method).parameters.values()]
+        parameters = [*signature_of(method).parameters.values()]
     except ValueError:  # compiled code may have no signature
         return True
     if any(parameter.kind is parameter.VAR_POSITIONAL for parameter in parameters):  # another tool has wrapped it

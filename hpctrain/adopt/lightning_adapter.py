@@ -11,7 +11,7 @@ import signal
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache, partial
-from inspect import BoundArguments, signature
+from inspect import BoundArguments
 from types import ModuleType
 from typing import Any
 
@@ -21,6 +21,7 @@ from hpctrain.adopt.lightning_position import replays_of
 from hpctrain.adopt.lightning_records import FitRecords
 from hpctrain.adopt.lightning_state import is_sharded
 from hpctrain.base.notes import warning
+from hpctrain.base.signatures import signature_of
 from hpctrain.errors import SettingsError
 from hpctrain.torch_support import patches
 
@@ -59,7 +60,7 @@ class LightningAdapter:
             return original(trainer, *args, **kwargs)
 
         with run.training():
-            return self._saved_fit(run, original, signature(original).bind(trainer, *args, **kwargs))
+            return self._saved_fit(run, original, signature_of(original).bind(trainer, *args, **kwargs))
 
     def _saved_fit(self, run: AdoptedRun, original: Callable[..., Any], call: BoundArguments) -> Any:
         trainer = call.args[0]

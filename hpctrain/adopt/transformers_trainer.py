@@ -14,6 +14,7 @@ from hpctrain.adopt.transformers_call import TrainCall
 from hpctrain.adopt.transformers_resume import ResumedTrainCall
 from hpctrain.adopt.transformers_state import StoredCalls
 from hpctrain.base.notes import warning
+from hpctrain.base.signatures import signature_of
 from hpctrain.errors import SettingsError
 from hpctrain.torch_support import patches
 
@@ -38,7 +39,7 @@ class TrainerAdapter:
         run = self._run
         if self._call:  # a callback may train a probe
             return train(trainer, *args, **kwargs)
-        bound = inspect.signature(train).bind(trainer, *args, **kwargs)
+        bound = signature_of(train).bind(trainer, *args, **kwargs)
         if obstacle := self._obstacle(trainer, run, bound.arguments.get("trial")):
             if run.checkpoint and not run.trainer:
                 raise SettingsError(f"the run cannot be resumed {obstacle}: undo that, or use another run.dir")

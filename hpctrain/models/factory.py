@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from hpctrain.arrays.global_generators import cupy_generator_seeded, generators_kept, seed_generator
 from hpctrain.arrays.library import package_of
+from hpctrain.base.signatures import signature_of
 from hpctrain.errors import ModelError
 from hpctrain.nn.module import ArrayModule, Module
 
@@ -127,7 +128,7 @@ def _nearest(name: str, known: Iterable[str]) -> str:
 def _arguments(factory: Callable[..., Any], settings: job.Model, offered: dict[str, Any]) -> dict[str, Any]:
     """The options, and those of the `offered` values that the factory has as named parameters."""
     try:
-        signature = inspect.signature(factory)
+        signature = signature_of(factory)
     except ValueError:  # some functions written in C have no signature
         return settings.options_for(inspect.Signature())
     named = {

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Sequence
 from math import inf
 from pathlib import Path
@@ -12,6 +11,7 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.base.formatting import listed
+from hpctrain.base.signatures import signature_of
 from hpctrain.base.whole_file import read_json_object
 from hpctrain.pretrained.hub import quiet
 from hpctrain.pretrained.torch_finished_rows import dropping_finished_rows
@@ -106,7 +106,7 @@ def generate(
 
 def _longest_padded(model: Any, max_new_tokens: int) -> float:
     """Return the length up to which padding on the left leaves the continuation of a prompt as it is."""
-    takes_positions = "position_ids" in inspect.signature(model.forward).parameters
+    takes_positions = "position_ids" in signature_of(model.forward).parameters
     kind = model.config.model_type
     skips_padding = kind in _NEED_NO_POSITIONS or (takes_positions and kind not in _MISREAD_PADDING)
     if not skips_padding or model.generation_config.min_length:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from typing import Any
 
 import torch
 
+from hpctrain.base.signatures import signature_of
 from hpctrain.comm.available_memory import free_memory, left_by_ulimits
 
 # More rows gain little, and a stop must wait for them.
@@ -97,7 +97,7 @@ def _numbers_of_row(model: Any, config: Any, width: int, new_tokens: int) -> int
     inner *= _largest(config, "num_experts_per_tok") or 1
     layer = width * (3 * inner + 8 * hidden) + 2 * heads * width**2
     logits = 4  # `generate` copies and processes those of the last position
-    if not (model.config.is_encoder_decoder or "logits_to_keep" in inspect.signature(model.forward).parameters):
+    if not (model.config.is_encoder_decoder or "logits_to_keep" in signature_of(model.forward).parameters):
         logits += width
     return int(cache + layer + logits * config.vocab_size)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -14,6 +13,7 @@ from typing import Any
 import torch
 from torch.nn.functional import scaled_dot_product_attention
 
+from hpctrain.base.signatures import signature_of
 from hpctrain.pretrained.torch_token_layout import TokenLayout, lay_out
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_attention_backends import without_attention_plans
@@ -112,7 +112,7 @@ def _varlen_attention() -> tuple[Callable[..., torch.Tensor] | None, Collection[
         function = import_module("torch.nn.attention.varlen").varlen_attn
     except ImportError:
         return None, ()
-    return function, inspect.signature(function).parameters
+    return function, signature_of(function).parameters
 
 
 def _options(parameters: Collection[str], width: int, scale: float | None, window: int | None) -> dict[str, Any] | None:

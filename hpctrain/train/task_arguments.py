@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.excerpts import excerpt, spread
+from hpctrain.base.signatures import signature_of
 from hpctrain.base.user_objects import closure_of, loaded_constants, operators_of
 from hpctrain.run.start.request import DATA, digest
 from hpctrain.run_dir.identity import PYTHON
@@ -34,7 +35,7 @@ def constructor_signature(kind: type) -> inspect.Signature:
     constructor = inspect.getattr_static(kind, "__init__")
     if constructor is object.__init__:
         return inspect.Signature()
-    return inspect.signature(constructor.__get__(kind))
+    return signature_of(constructor.__get__(kind))
 
 
 def inherited_signature(kind: type) -> inspect.Signature:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from inspect import signature
 from typing import Any, TypeVar
 
+from hpctrain.base.signatures import signature_of
 from hpctrain.base.url import secret_words, without_credentials
 from hpctrain.data.sources.retries import Retries
 from hpctrain.data.sources.transient import as_transient, hdfs_exception, is_transient_status
@@ -103,7 +103,7 @@ def _file_system(url: str, timeout_seconds: float) -> tuple[Any, str]:
         timeout = aiohttp.ClientTimeout(sock_connect=timeout_seconds, sock_read=timeout_seconds)
         options[protocol] = {"timeout": timeout}
         # Its own retries would multiply those of `Retries`, and it logs the URL of each with the credentials.
-        if "retries" in signature(kind.__init__).parameters:
+        if "retries" in signature_of(kind.__init__).parameters:
             options[protocol]["retries"] = 0
     elif protocol.lower() == "webhdfs":
         session = fsspec.url_to_fs(store)[0].session  # fsspec uses this instance again, also in a chain

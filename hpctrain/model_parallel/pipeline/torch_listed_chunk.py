@@ -11,13 +11,13 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
-from inspect import signature
 from traceback import walk_stack
 from typing import Any
 
 import torch
 from torch.utils import checkpoint
 
+from hpctrain.base.signatures import signature_of
 from hpctrain.errors import ModelError
 from hpctrain.model_parallel.parts.torch_user_hooks import HookedCall, hooks_called_by
 from hpctrain.model_parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChunk
@@ -81,7 +81,7 @@ class ListedChunk(ModuleChunk):
         given = []
         if type(inputs) in (tuple, list):
             given = inputs
-        elif isinstance(inputs, Mapping) and [*inputs] == [*signature(type(self.module).forward).parameters][1:2]:
+        elif isinstance(inputs, Mapping) and [*inputs] == [*signature_of(type(self.module).forward).parameters][1:2]:
             given = [*inputs.values()]
         if len(given) == 1 and (self._is_sequential or is_tensor(given[0])):
             return given[0]

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from inspect import Parameter, signature
+from inspect import Parameter
 from numbers import Real
 from typing import Any
 
 import numpy as np
 
+from hpctrain.base.signatures import signature_of
 from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
@@ -46,7 +47,8 @@ def refuse_wrappers(optimizers: Sequence[Any]) -> None:
 def refuse_required_closures(optimizers: Sequence[Any]) -> None:
     """Raise ModelError if one of them cannot make a step without a closure."""
     for optimizer in optimizers:
-        _, *arguments = signature(type(optimizer).step).parameters.values()  # a scheduler replaces that of the instance
+        step = type(optimizer).step  # a scheduler replaces that of the instance
+        _, *arguments = signature_of(step).parameters.values()
         if any(x.default is Parameter.empty and x.kind is Parameter.POSITIONAL_OR_KEYWORD for x in arguments):
             raise closure_error(optimizer)
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from inspect import signature
 from typing import Any
 from weakref import WeakValueDictionary
 
 from hpctrain.base.formatting import listed
 from hpctrain.base.notes import warning
+from hpctrain.base.signatures import signature_of
 from hpctrain.run.saving.set_up_edits import is_option, is_scalar_tensor, shown
 from hpctrain.run.saving.tracked_model import tracked_model
 
@@ -115,7 +115,7 @@ def _arguments_of(thing: Any) -> list[dict[str, Any]]:
     """Those of a scheduler, and of the schedulers in it. Its other attributes are state."""
     if not _is_scheduler(thing):
         return []
-    names = signature(type(thing).__init__).parameters.keys() - {"last_epoch"}
+    names = signature_of(type(thing).__init__).parameters.keys() - {"last_epoch"}
     own = {name.lstrip("_"): value for name, value in vars(thing).items() if name.lstrip("_") in names}
     own |= {name: value for name, value in vars(thing).items() if name in _DERIVED}
     if type(thing).__name__ == "OneCycleLR" and (phases := vars(thing).get("_schedule_phases")):

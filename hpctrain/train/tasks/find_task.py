@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from hpctrain.base.signatures import signature_of
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.collectives.group import Group
@@ -28,7 +28,7 @@ def task_factory(settings: job.Task) -> Callable[..., Any]:
 
 
 def _options_for(factory: Callable[..., Any], settings: job.Task) -> dict[str, Any]:
-    signature = constructor_signature(factory) if isinstance(factory, type) else inspect.signature(factory)
+    signature = constructor_signature(factory) if isinstance(factory, type) else signature_of(factory)
     options = settings.options_for(inherited_signature(factory) if isinstance(factory, type) else signature)
     try:
         signature.bind(**options)
