@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hpctrain.comm.communicator import Communicator
+from hpctrain.comm.connect import mpi_load_error
 from hpctrain.comm.gloo.communicator import GLOO
 from hpctrain.doctor.mpi_probe import FoundMpi, has_fabric, probe_mpi
 from hpctrain.errors import CommunicationError, EnvironmentProblem, SettingsError
@@ -16,6 +17,7 @@ from hpctrain.launch.connection import connect_ranks, needs_torch
 from hpctrain.launch.environment import (
     Launcher,
     PreparedEnvironment,
+    chosen_library,
     detect_launcher,
     notes_on_override,
     prepare,
@@ -58,6 +60,9 @@ def collect_diagnostics(joined: Communicator | None = None) -> Diagnostics:
     preparation = prepare(launcher)
     packages = package_versions()
     mpi = probe_mpi() if "mpi4py" in packages else FoundMpi(error="mpi4py is not installed")
+    if launcher.needs_mpi and launcher.name != "torchrun" and chosen_library() != "torch" and not mpi.error:
+        # The probe is a new process. A rank has loaded more libraries, with which MPI may clash.
+        mpi = FoundMpi(error=error) if (error := mpi_load_error()) else mpi
     by_torch, connect_problem = needs_torch(launcher), ""
     hosts: tuple[Host, ...] = ()
     # Some libraries end the process if the launcher of another library started it, or if they cannot start without a

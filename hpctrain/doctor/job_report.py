@@ -40,7 +40,7 @@ _STAGES = {
     "gpus": "Check `gpu_request`, the torch of `python`, and the options for GPUs in `enter` and `launcher`",
     "transport": "Set `interface` to the network between the nodes, and check `launcher`",
     "steps": "Check `interface`, and the memory that `options` request",
-    "stop signal": "Check that `launcher` and `enter` survive SIGUSR1, and that the ranks have this hpctrain",
+    "stop signal": "Check that the ranks see the run directory, also within `enter`, and have this hpctrain",
     "save": "Check `scratch` and its quota",
     "requeue": "Check that `setup` can run a second time",
 }

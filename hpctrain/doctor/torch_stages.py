@@ -105,7 +105,7 @@ def _check_locks(run: Run) -> None:
 
 
 def _stop_as_at_a_time_limit(run: Run) -> None:
-    """The signal goes from the batch shell through the supervisor, the launcher and any container."""
+    """The signal goes from the batch shell to the supervisor, whose file the ranks read."""
     if run.world.rank == 0:
         (run.dir / STOP_FILE).touch()
     deadline = time.monotonic() + _SIGNAL_SECONDS

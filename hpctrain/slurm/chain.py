@@ -25,6 +25,8 @@ def submit_rest(first: queue.JobId, batch: SlurmResources, site: Site) -> Iterat
     """Submit and yield the jobs after the first, which is held meanwhile. Raises HpctrainError."""
     log = Path(batch.log)
     batch = replace(batch, first_job=first.number, log=str(log.with_name(log.name.replace("%j", first.number))))
+    # The user's release of the first job is to start the whole chain.
+    site = site.model_copy(update={"options": [option for option in site.options if option != "--hold"]})
     jobs = [first]
     for position in range(1, batch.chain):
         later = replace(batch, chain_position=position, dependency=f"afterany:{jobs[-1].number}")

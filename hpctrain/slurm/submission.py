@@ -14,7 +14,7 @@ from hpctrain.slurm import queue
 from hpctrain.slurm.chain import ChainProgress, submit_rest
 from hpctrain.slurm.follow import follow, screen_for
 from hpctrain.slurm.later_edits import write_record
-from hpctrain.slurm.options import effective_options, sbatch_arguments
+from hpctrain.slurm.options import effective_options, has_option, sbatch_arguments
 from hpctrain.slurm.project_files import ProjectFiles
 from hpctrain.slurm.resources import SlurmResources
 from hpctrain.slurm.script import chain_file, code_dir, job_dir, record_file
@@ -79,7 +79,7 @@ def submit_and_follow(batch: SlurmResources, site: Site, script: str, project: P
 def _complete_held_job(
     job: queue.JobId, batch: SlurmResources, site: Site, snapshot: CodeSnapshot | None
 ) -> list[queue.JobId]:
-    """Do what needs the number of the job, and release it. Returns it with the other jobs of its chain."""
+    """Do what needs the number of the job, and release it unless the user holds it. Returns it with its chain."""
     jobs = [job]
     try:
         if snapshot:
@@ -93,6 +93,8 @@ def _complete_held_job(
         if isinstance(error, KeyboardInterrupt):
             raise HpctrainError("interrupted, so no job was submitted") from None
         raise EnvironmentProblem(f"{error}; so no job was submitted") from error
+    if has_option(site, "--hold"):
+        return jobs
     try:
         queue.release(job)
     except EnvironmentProblem as problem:

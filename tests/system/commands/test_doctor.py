@@ -124,3 +124,18 @@ def test_the_commands(launch: Launch, python: dict[str, str]) -> None:
     done = launch(sys.executable, "-m", "hpctrain", "docter", env=python)
     assert done.returncode == 2
     assert 'unknown command "docter" (did you mean doctor?); commands: ' in done.stderr
+
+
+def test_an_mpi_that_only_the_ranks_cannot_load(launch: Launch, repository: Path, tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text("""
+import os, sys
+
+class Clash:
+    def find_spec(self, name, path=None, target=None):
+        if name == "mpi4py.MPI" and "OMPI_COMM_WORLD_RANK" in os.environ:
+            raise ImportError("version OPENSSL_9.9 not found")
+
+sys.meta_path.insert(0, Clash())
+""")
+    done = launch("python", "-m", "hpctrain.doctor", ranks=1, env={"PYTHONPATH": f"{tmp_path}:{repository}"})
+    assert "MPI does not start: version OPENSSL_9.9 not found" in " ".join(done.stdout.split())

@@ -65,7 +65,7 @@ def test_two_good_starts_give_one_row_for_each_stage():
         ),
         (passed("files") + "srun: error: n1: task 0: Alarm clock", "ranks", "no answer in 180 s"),
         (passed("gpus") + "srun: error: n2: task 1: Segmentation fault", "transport", "fault\nSet `interface`"),
-        (passed("steps") + "srun: error: n1: task 0: User defined signal 1\n" + REQUEUING, "stop signal", "SIGUSR1"),
+        (passed("steps") + "srun: error: n1: task 0: User defined signal 1\n" + REQUEUING, "stop signal", "`enter`"),
         (passed("save") + "train.sbatch: Slurm refuses to requeue the job", "requeue", "Use --chain N"),
         (passed("save") + REQUEUING + "hpctrain doctor: failed on n1: other weights", "requeue", "other weights"),
         (GOOD + "srun: error: n1: task 0: Alarm clock", "exit", "Alarm clock"),

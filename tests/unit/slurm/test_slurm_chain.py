@@ -56,6 +56,12 @@ def lines(name):
     return Path(name).read_text().splitlines() if Path(name).exists() else []
 
 
+def test_a_chain_that_its_user_holds_waits_for_one_release():
+    assert submit("--hold") == 0
+    assert not [call for call in lines("calls") if "release" in call]
+    assert ["--hold" in Path(f"options-{number}").read_text() for number in (11, 12, 13)] == [True, False, False]
+
+
 def test_each_job_waits_for_the_one_before_it_and_continues_its_run(capsys):
     assert submit("--dependency", "afterok:5") == 0
     assert "continued by  12 13" in capsys.readouterr().out
