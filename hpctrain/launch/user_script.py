@@ -117,7 +117,7 @@ class UserScript:
     @property
     def always_uses_mpi(self) -> bool:
         """The same, by an import that stands in no function, condition or `try`."""
-        statements = (node for syntax in self._sources.values() for node in syntax.body)
+        statements = (node for syntax in self._sources.values() for node in syntax.body if not _is_lazy(node))
         imports = (_imports(node) for node in statements if isinstance(node, ast.Import | ast.ImportFrom))
         return self._has_mpi_world([names for level, names in chain.from_iterable(imports) if not level])
 
@@ -238,6 +238,8 @@ class UserScript:
                 return
             if isinstance(node, ast.ImportFrom) and node.level:
                 return
+            if _is_lazy(node):
+                continue
             for module in [alias.name for alias in node.names] if isinstance(node, ast.Import) else [node.module or ""]:
                 package = module.partition(".")[0]
                 if PathFinder.find_spec(package, [folder]):
@@ -341,6 +343,11 @@ def _names_from_hpctrain(syntax: ast.Module) -> Iterator[str]:
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in aliases:
             yield node.attr
+
+
+def _is_lazy(statement: ast.stmt) -> bool:
+    """Whether it is a `lazy import` of Python 3.15, which loads its module only if the name is used."""
+    return bool(getattr(statement, "is_lazy", False))
 
 
 def _names_in(syntax: ast.Module) -> str:

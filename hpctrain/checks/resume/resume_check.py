@@ -127,6 +127,7 @@ class ResumeCheck(Service):
         self._number = ""
         self._variables: Callable[[], LoopVariables] | None = None
         self._baseline: dict[str, int] = {}
+        self._lazy: set[str] = set()
         self._switches = Switches({})
         self._constants: dict[str, int] = {}  # such as one that the script takes from the environment
         self._saved_code: dict[str, list[int]] = {}
@@ -165,6 +166,8 @@ class ResumeCheck(Service):
         self._first = fingerprints.digests
         if is_baseline or self._number != str(number):
             self._baseline, self._switches = self._first, Switches(fingerprints.values)
+            # Python 3.15 replaces the placeholder of a `lazy import` at its first use, which changes no state.
+            self._lazy = {name for name, value in present.values.items() if type(value).__name__ == "lazy_import"}
             floats = {name: value for name, value in present.values.items() if type(value) is float}
             constants = {name: value for name, value in floats.items() if name.rpartition(":")[2].isupper()}
             self._constants = Fingerprints(constants).digests
@@ -189,7 +192,7 @@ class ResumeCheck(Service):
             value = present.values[path]
             is_stream = path.startswith("dataset") and issubclass(type(value), Iterator)  # a trainer has begun it early
             has_changed = digest != self._baseline.get(path) or is_stream
-            if not has_changed or not _is_read(path, variables):
+            if not has_changed or path.partition(" ")[0] in self._lazy or not _is_read(path, variables):
                 continue
             if not (self._begins_anew(path, value) or variables.is_scratch(value)):
                 changed[path] = digest, self._first.get(path)
