@@ -12,6 +12,7 @@ README.md in this folder is the map of the code: it lists every folder and modul
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -151,3 +152,5 @@ def _protect_workers(_: ModuleType) -> None:
 after_import("mpi4py.MPI", _check_mpi)
 after_import("multiprocessing.util", _protect_workers)
 after_import("pdb", _adapt_pdb)  # here, because a script may have a breakpoint before it joins the other ranks
+if "hpctrain_journal" in sys._xoptions:  # a run of a study or a sweep
+    import_module("hpctrain.launch.write_watch").watch_if_asked()

@@ -13,6 +13,7 @@ from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.limits import check_flags
 from hpctrain.launch.environment import LOCAL, detect_launcher
+from hpctrain.launch.hash_seed import restart_with_hash_seed
 from hpctrain.launch.interpreter import check_plan
 from hpctrain.launch.local_launch import start_local_ranks
 from hpctrain.launch.lone_mpi import lone_mpi_text
@@ -101,4 +102,5 @@ def _imports_of_job(arguments: Sequence[str], size: int) -> list[str]:
 
 
 if __name__ == "__main__":
+    restart_with_hash_seed()
     sys.exit(main())

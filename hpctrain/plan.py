@@ -21,6 +21,7 @@ from hpctrain.job.arguments import Parser, positive, reporting_errors
 from hpctrain.job.command_line import parse
 from hpctrain.job.load import load_job
 from hpctrain.job.pretrained import setting_that_needs_weights
+from hpctrain.launch.hash_seed import restart_with_hash_seed
 from hpctrain.launch.user_key import keyring_of
 
 if TYPE_CHECKING:  # --help loads no NumPy
@@ -357,4 +358,5 @@ def _stages(step: MeshStep) -> list[str]:
 
 
 if __name__ == "__main__":
+    restart_with_hash_seed()
     sys.exit(main())

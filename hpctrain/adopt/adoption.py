@@ -154,6 +154,7 @@ class Adoption:
             self._meeting.close()
             self._run = AdoptedRun(self._script.name)
             self._run.step_parts.sees_messages = not self._may_import_hpctrain
+            self._loop.hand_over_requests(self._run)
             arguments, sys.argv = sys.argv, self._script.command
             try:
                 with chdir(self._folder), self._loop.own_resume.paused():  # Hydra may have changed the directory

@@ -75,6 +75,7 @@ class PlainLoop:
         self._looked_at = self._look_seconds = self._searched_at = 0.0
         self._stop: PlainStop | None = None
         self._told_handler: object = None
+        self._forwards = True
         self._node_pids: list[int] = []  # of the ranks of this node
         self._lock = threading.Lock()
         self._is_over = threading.Event()
@@ -128,11 +129,15 @@ class PlainLoop:
             self.own_resume.count_save(save.time / 1e9)
         return matches
 
+    def hand_over_requests(self, run: AdoptedRun) -> None:
+        """The run is about to open, and its relay will pass a stop on. A script's handler may save at each signal."""
+        self._forwards = False
+        if self._told_handler and self._told_handler in [*map(signal.getsignal, handled_signals())]:
+            run.stop_request.signal = signal.SIGUSR1  # so that the relay does not repeat it
+
     def attach(self, run: AdoptedRun) -> None:
         """The run is open."""
         self._run, self._run_dir, self._settings = run, run.run_dir, run.settings.checkpoint
-        if self._told_handler and self._told_handler in [*map(signal.getsignal, handled_signals())]:
-            run.stop_request.signal = run.stop_request.signal or signal.SIGUSR1  # so that the relay does not repeat it
         run.resume_words = option_names(self._script.arguments) | {*self._matches.values()}
         if not self._is_first:
             return
@@ -200,7 +205,7 @@ class PlainLoop:
             run = self._run
             if run and (not self._is_first or (run.trainer and not self._patterns)):
                 return
-            if not run:
+            if self._forwards:
                 self._forward_request()
             if self._is_first:
                 with self._lock:

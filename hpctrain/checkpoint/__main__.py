@@ -16,6 +16,7 @@ from hpctrain.base.printable import encodable, one_line, say
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.errors import AuthenticationError, CheckpointError, HpctrainError, InputError
+from hpctrain.launch.hash_seed import restart_with_hash_seed
 
 if TYPE_CHECKING:  # --help loads no NumPy
     from hpctrain.checkpoint.frozen_base import FrozenBase
@@ -310,4 +311,5 @@ def _print_table(columns: Sequence[str], rows: Iterable[Sequence[str]], numbers:
 
 
 if __name__ == "__main__":
+    restart_with_hash_seed()
     sys.exit(main())

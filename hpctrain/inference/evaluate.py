@@ -17,6 +17,7 @@ from hpctrain.errors import EnvironmentProblem, InputError
 from hpctrain.inference.command import common_parser, run_on_ranks
 from hpctrain.inference.evaluation import Evaluation
 from hpctrain.launch.fast_exit import fast_exit
+from hpctrain.launch.hash_seed import restart_with_hash_seed
 from hpctrain.security.access import Access
 
 if TYPE_CHECKING:
@@ -115,4 +116,5 @@ def _write(run: RestoredRun, evaluation: Evaluation, given: argparse.Namespace, 
 
 
 if __name__ == "__main__":
+    restart_with_hash_seed()
     fast_exit(main())

@@ -12,6 +12,7 @@ from hpctrain.base.importing import importing
 from hpctrain.inference.command import common_parser, run_on_ranks
 from hpctrain.job.arguments import positive
 from hpctrain.launch.fast_exit import fast_exit
+from hpctrain.launch.hash_seed import restart_with_hash_seed
 
 if TYPE_CHECKING:
     from hpctrain.launch.world import World
@@ -65,4 +66,5 @@ def _predict(given: argparse.Namespace, world: World) -> int:
 
 
 if __name__ == "__main__":
+    restart_with_hash_seed()
     fast_exit(main())

@@ -115,6 +115,7 @@ JOB_TEXT = "HPCTRAIN_JOB_TEXT"
 LAUNCH = "HPCTRAIN_LAUNCH"  # the name of a supervisor, and the number of its launch
 _SUPERVISOR, _NODE_MEMORY = "HPCTRAIN_SUPERVISOR", "HPCTRAIN_NODE_MEMORY"
 _TUNING = "HPCTRAIN_TUNING"
+_HASH_SEED = "PYTHONHASHSEED"
 RUNS_ON_NODE = "HPCTRAIN_RUNS_ON_NODE"  # of a sweep, at the same time
 _PARTS = "HPCTRAIN_PARTS"
 POLL_SECONDS = "HPCTRAIN_POLL_SECONDS"
@@ -317,7 +318,22 @@ def slurm_cores_per_rank(ranks: int, environ: Mapping[str, str] = os.environ) ->
 
 def for_launcher(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
     """The environment for a launcher that this process starts: its ranks must not inherit the override "none"."""
-    return {name: value for name, value in environ.items() if (name, value) != (_OVERRIDE, "none")}
+    return {name: value for name, value in with_hash_seed(environ).items() if (name, value) != (_OVERRIDE, "none")}
+
+
+def has_hash_seed(environ: Mapping[str, str] = os.environ) -> bool:
+    """Whether the user or hpctrain has chosen the seed of Python's hashes, which decides the order of a set."""
+    return bool(environ.get(_HASH_SEED))
+
+
+def hash_seed_variable(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """For each process that hpctrain starts: the user's seed, or else 0."""
+    return {_HASH_SEED: environ.get(_HASH_SEED) or "0"}
+
+
+def with_hash_seed(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """The environment with that variable."""
+    return {**environ, **hash_seed_variable(environ)}
 
 
 def local_process(environ: Mapping[str, str] = os.environ) -> LocalProcess | None:
@@ -598,7 +614,7 @@ def slurm_node(environ: Mapping[str, str] = os.environ) -> str:
 
 def sbatch_environment(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
     """The environment for a new job. Inside another job it lacks that one's variables, which srun takes as options."""
-    environ = for_launcher(environ)
+    environ = {name: value for name, value in for_launcher(environ).items() if name in environ}  # the job sets its seed
     if slurm_job_id(environ) is None:
         return dict(environ)
     of_job = ("SLURM_", "SLURMD_", "PMI_", "PMIX_RANK", "PMIX_NAMESPACE", "PMIX_SERVER_", "PALS_")

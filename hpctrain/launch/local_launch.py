@@ -20,10 +20,11 @@ from hpctrain.base.printable import say
 from hpctrain.comm.local.exit_status import describe_exit
 from hpctrain.comm.local.memory import LocalProcess, MappedMemory, create
 from hpctrain.errors import InputError, Preempted
-from hpctrain.launch.environment import become_local_process, with_local_process
+from hpctrain.launch.environment import become_local_process, with_hash_seed, with_local_process
 from hpctrain.launch.preload import preload_for_fork
 from hpctrain.launch.startup import count_launcher, process_age_seconds
 from hpctrain.launch.supervision import tell_failure
+from hpctrain.launch.write_journal import journal_of_process, journal_options
 from hpctrain.resilience.stop_request import SIGNALS
 
 SECONDS_FOR_THE_OTHERS = 3.0
@@ -63,7 +64,7 @@ def start_local_ranks(words: Sequence[str], size: int, imports: Sequence[str], t
 
     In each of those it returns None, and the caller runs the program. `threads` is run.threads.
     """
-    command = [sys.executable, *words]
+    command = [sys.executable, *journal_options(journal_of_process()), *words]
     if not preload_for_fork(imports, size, threads):
         return run_local_ranks(command, size)
     age = process_age_seconds()
@@ -203,7 +204,7 @@ class _Ranks:
         self._running[process.rank] = subprocess.Popen(
             command,
             stdin=None if reads_input else subprocess.DEVNULL,
-            env=with_local_process(process),
+            env=with_hash_seed(with_local_process(process)),
             pass_fds=[process.descriptor],
             process_group=0,
             preexec_fn=before_it_is_python,

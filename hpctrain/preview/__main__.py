@@ -13,6 +13,7 @@ from hpctrain.job.command_line import parse
 from hpctrain.job.load import load_job
 from hpctrain.job.settings import Job
 from hpctrain.launch.environment import detect_launcher
+from hpctrain.launch.hash_seed import restart_with_hash_seed
 from hpctrain.launch.user_key import keyring_of
 
 _DESCRIPTION = """\
@@ -65,4 +66,5 @@ def _preview(job: Job, out: Path | None) -> None:
 
 
 if __name__ == "__main__":
+    restart_with_hash_seed()
     sys.exit(main())

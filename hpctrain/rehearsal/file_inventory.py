@@ -12,20 +12,20 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 
 from hpctrain.base.formatting import count, duration, listed, size
 from hpctrain.base.printable import say
 from hpctrain.launch.newest_placeholder import patterns_in
 from hpctrain.launch.saved_files import folders_in, looks_like_save
-from hpctrain.launch.write_journal import FileCopy, file_stamp, shared_inode
+from hpctrain.launch.write_journal import FileCopy, file_stamp, shared_inode, starts_with
 from hpctrain.rehearsal.compare_files import some_names
 from hpctrain.rehearsal.file_search import search_files
 
 _MOST_BYTES = 10**9
 _SECONDS_TO_COPY = 5
 _MOST_NAMES_IN_PLACE = 5
-_BLOCK_BYTES = 2**20
 
 
 class FileInventory:
@@ -35,7 +35,9 @@ class FileInventory:
         holds_files: whether the folder of the rehearsal has a version of a file that exists nowhere else.
     """
 
-    def __init__(self, words: Sequence[str], folder: Path) -> None:
+    def __init__(self, words: Sequence[str], folder: Path, skipped: Path | None = None) -> None:
+        """`folder` gets the copies. `skipped`: a folder whose files are not the user's."""
+        self._skipped = [skipped] if skipped else []
         # Not the folder above each path, which may be all of /tmp.
         values = [os.path.expanduser(word.rpartition("=")[2]) for word in words]
         self._roots = [Path.cwd(), *(Path(value) for value in values if value.strip("/") and os.path.exists(value))]
@@ -52,7 +54,7 @@ class FileInventory:
 
     def take(self) -> list[str]:
         """Copy what fits. Returns the paragraphs that say what is protected, and what is not."""
-        files, unfinished = search_files(self._roots)
+        files, unfinished = search_files(self._roots, self._skipped)
         budget_bytes = min(_MOST_BYTES, shutil.disk_usage(self._folder).free // 4)
         deadline = time.monotonic() + _SECONDS_TO_COPY
         num_bytes = 0
@@ -117,13 +119,13 @@ class FileInventory:
                 self._num_changes[path] += 1
             self._stamps[path] = file_stamp(path)
 
-    def undo_repeated_changes(self) -> None:
+    def undo_repeated_changes(self, most_seconds: float = inf) -> None:
         """After the last run. The pause is as long as a run, so a process that writes in each run shows itself."""
         paths = [path for path, number in self._num_changes.items() if number == len(self._run_seconds) > 1]
         # Text that is appended costs nothing, and a log may be open in a process that writes seldom.
-        paths = [path for path in paths if not _starts_with(path, self._copies[path].original)]
+        paths = [path for path in paths if not starts_with(path, self._copies[path].original)]
         if paths:
-            seconds = min(self._run_seconds)
+            seconds = min(*self._run_seconds, most_seconds)
             say(f"\nWaiting {duration(seconds)}, to see whether another process writes {count(len(paths), 'file')}.")
             time.sleep(seconds)
         for path in paths:
@@ -143,7 +145,7 @@ class FileInventory:
             if original is None:
                 if file_stamp(path) != stamp:
                     changed[path] = "it has no copy"
-            elif not _starts_with(path, original):
+            elif not starts_with(path, original):
                 changed[path] = f"the original is {original}"
                 self.holds_files = True
             else:
@@ -164,7 +166,7 @@ class FileInventory:
         return lines
 
     def _new_files(self) -> Iterator[str]:
-        for path in search_files(self._roots)[0].keys() - self._stamps.keys():
+        for path in search_files(self._roots, self._skipped)[0].keys() - self._stamps.keys():
             with suppress(OSError):
                 if path.lstat().st_mtime >= self._began:
                     yield _shown(path)
@@ -173,17 +175,6 @@ class FileInventory:
 def _first_word(path: Path) -> str:
     """That of last.weights.h5 is "last"."""
     return path.name.partition(".")[0]
-
-
-def _starts_with(path: Path, original: Path) -> bool:
-    """By content: times miss some writes, such as those of `cp -p`."""
-    try:
-        if path.is_symlink() or original.is_symlink():
-            return os.readlink(path) == os.readlink(original)
-        with path.open("rb") as file, original.open("rb") as copy:
-            return all(file.read(len(block)) == block for block in iter(lambda: copy.read(_BLOCK_BYTES), b""))
-    except OSError:
-        return False
 
 
 def _section(heading: str, remarks: Mapping[Path, str]) -> list[str]:

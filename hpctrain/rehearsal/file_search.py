@@ -21,7 +21,7 @@ _SKIPPED = re.compile(r"^\.|^rehearsal-\w{8}$|^site-packages$|-(journal|wal|shm)
 _OF_SYSTEM = re.compile(r"/(dev(?!/shm/)|proc|sys)(/|$)")
 
 
-def search_files(roots: Iterable[Path]) -> tuple[dict[Path, Path], set[Path]]:
+def search_files(roots: Iterable[Path], skipped: Iterable[Path] = ()) -> tuple[dict[Path, Path], set[Path]]:
     """Returns the files and links, each with its place, and the places that were not searched to their end.
 
     A place is a root, or a folder in the working directory. They take turns, so that a data set does not crowd out the
@@ -33,6 +33,7 @@ def search_files(roots: Iterable[Path]) -> tuple[dict[Path, Path], set[Path]]:
     turns: Counter[Path] = Counter()
     files: dict[Path, Path] = {}
     visited = {Path(os.path.realpath(stream)) for stream in ("/dev/stdout", "/dev/stderr")}  # our own report
+    visited.update(skipped)
     unfinished = set()
     while queue and len(files) < _MOST_FILES and time.monotonic() < deadline:
         _, path, place = heapq.heappop(queue)

@@ -26,7 +26,7 @@ from hpctrain.launch.command import (
     local_arguments,
     needs_shell,
 )
-from hpctrain.launch.environment import LOCAL, REHEARSAL, for_launcher, slurm_nodes
+from hpctrain.launch.environment import LOCAL, REHEARSAL, for_launcher, hash_seed_variable, slurm_nodes
 from hpctrain.launch.interpreter import Interpreter, plan_options
 from hpctrain.launch.rehearsal_orders import RehearsalOrders
 from hpctrain.launch.step_gpus import StepGpus
@@ -87,7 +87,7 @@ class RehearsedProgram:
 
     def command(self, ranks: int, orders_file: Path) -> list[str]:
         """Variables are part of the command: a rank to which a launcher did not pass them would open the real run."""
-        variables = {**self.variables, REHEARSAL: str(orders_file), "PYTHONUNBUFFERED": "1"}
+        variables = {**self.variables, **hash_seed_variable(), REHEARSAL: str(orders_file), "PYTHONUNBUFFERED": "1"}
         enter, (python, options) = self.interpreter.enter, self.interpreter.split_options()
         start = ["env", *(f"{name}={value}" for name, value in variables.items())]
         start += [*python, *plan_options(ranks, REHEARSAL)]

@@ -100,8 +100,5 @@ class RehearsalRuns:
                         "give it an empty output folder"
                     )
             finally:
-                saves = written.saves()
-                self.not_restored += written.undo(self.inventory.move_aside)
-                self.inventory.move_rest_of(saves, began)
+                self.not_restored += written.undo_with(self.inventory)
                 self.not_restored.remove(unfinished)
-                self.inventory.after_run(time.time() - began)

@@ -1,10 +1,10 @@
-"""`ProgramFiles`: finds the files that the program has written in a run, reads them, and undoes the changes."""
+"""Finds the files that the program has written in a run, reads them, and undoes the changes."""
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,6 +12,7 @@ from hpctrain.launch.rehearsal_orders import RehearsalOrders
 from hpctrain.launch.saved_files import folders_in, looks_like_save
 from hpctrain.launch.write_journal import WriteJournal, file_stamp
 from hpctrain.rehearsal.file_content import FileContent, read_content
+from hpctrain.rehearsal.file_inventory import FileInventory
 from hpctrain.rehearsal.file_search import search_files
 from hpctrain.rehearsal.recording import Recording
 from hpctrain.run_dir.run_dir import RunDir
@@ -19,50 +20,19 @@ from hpctrain.run_dir.run_dir import RunDir
 _SECONDS_TO_READ = 20
 
 
-class ProgramFiles:
+class JournaledFiles:
     """Outputs are the files that have changed after the first step. Those of the set-up, such as downloads, are not."""
 
-    def __init__(self, orders: RehearsalOrders, began: float) -> None:
-        """After the last launch of the run. `began`: the time before its first."""
-        self._folder = Path(orders.folder)
+    def __init__(self, journal: WriteJournal, began: float, set_up: Mapping[str, str] | None) -> None:
+        """After the last launch of a run. `began`: the time before its first. `set_up`: see `read_set_up`."""
         self._began = began
-        self._entries = WriteJournal(orders.journal).entries()
-        recording = Recording.read(orders.recording)
-        self._set_up = recording.set_up_files
-        self._has_trained = bool(recording.steps)
-        self._is_adopted = any(facts.trainer for facts in recording.facts.values())
+        self._entries = journal.entries()
+        self._set_up = set_up or {}
+        self._has_trained = set_up is not None
 
     def _is_output(self, path: Path) -> bool:
         is_file = os.path.islink(path) or os.path.isfile(path)
         return self._has_trained and is_file and self._set_up.get(str(path)) != file_stamp(path)
-
-    def read(self, arguments: Sequence[str]) -> dict[str, FileContent]:
-        """The files by their names for the user. `arguments`, those of the program, may name output folders."""
-        run_dir = self._folder / "run"
-        paths = {}
-        if not self._is_adopted:  # which does not know that directory
-            paths = {f"run.dir/{path.relative_to(run_dir)}": path for path in _of_script(run_dir)}
-        for path in [*(entry.path for entry in self._entries), *self._search(arguments)]:
-            paths[str(path).removeprefix(f"{Path.cwd()}/")] = path
-        deadline = time.monotonic() + _SECONDS_TO_READ
-        contents = {}
-        for name, path in paths.items():
-            if not os.path.isfile(path):
-                continue
-            if not (self._is_output(path) or looks_like_save(path.name)):
-                contents[name] = FileContent(is_of_set_up=True)
-            elif time.monotonic() < deadline:
-                contents[name] = read_content(path)
-            else:
-                contents[name] = FileContent()
-        return contents
-
-    def _search(self, arguments: Sequence[str]) -> Iterator[Path]:
-        """Files that have changed meanwhile. The journal lacks those of libraries in C, and of other programs."""
-        for path in search_files([*folders_in(arguments), Path.cwd()])[0]:
-            with suppress(OSError):
-                if path.lstat().st_mtime >= self._began:
-                    yield path
 
     def replaced_saves(self) -> list[Path]:
         """The files like checkpoints that were there before, and that the program has overwritten or removed."""
@@ -116,6 +86,52 @@ class ProgramFiles:
             except OSError as error:
                 problems.append(f"  {copy.path} ({error.strerror}): its copy is {copy.original}")
         return problems
+
+    def undo_with(self, inventory: FileInventory) -> list[str]:
+        """`undo`, and then what the inventory does after each run."""
+        saves = self.saves()
+        problems = self.undo(inventory.move_aside)
+        inventory.move_rest_of(saves, self._began)
+        inventory.after_run(time.time() - self._began)
+        return problems
+
+
+class ProgramFiles(JournaledFiles):
+    """Those of a run of a rehearsal, which also reads them."""
+
+    def __init__(self, orders: RehearsalOrders, began: float) -> None:
+        recording = Recording.read(orders.recording)
+        super().__init__(WriteJournal(orders.journal), began, recording.set_up_files if recording.steps else None)
+        self._folder = Path(orders.folder)
+        self._is_adopted = any(facts.trainer for facts in recording.facts.values())
+
+    def read(self, arguments: Sequence[str]) -> dict[str, FileContent]:
+        """The files by their names for the user. `arguments`, those of the program, may name output folders."""
+        run_dir = self._folder / "run"
+        paths = {}
+        if not self._is_adopted:  # which does not know that directory
+            paths = {f"run.dir/{path.relative_to(run_dir)}": path for path in _of_script(run_dir)}
+        for path in [*(entry.path for entry in self._entries), *self._search(arguments)]:
+            paths[str(path).removeprefix(f"{Path.cwd()}/")] = path
+        deadline = time.monotonic() + _SECONDS_TO_READ
+        contents = {}
+        for name, path in paths.items():
+            if not os.path.isfile(path):
+                continue
+            if not (self._is_output(path) or looks_like_save(path.name)):
+                contents[name] = FileContent(is_of_set_up=True)
+            elif time.monotonic() < deadline:
+                contents[name] = read_content(path)
+            else:
+                contents[name] = FileContent()
+        return contents
+
+    def _search(self, arguments: Sequence[str]) -> Iterator[Path]:
+        """Files that have changed meanwhile. The journal lacks those of libraries in C, and of other programs."""
+        for path in search_files([*folders_in(arguments), Path.cwd()])[0]:
+            with suppress(OSError):
+                if path.lstat().st_mtime >= self._began:
+                    yield path
 
 
 def _of_script(run_dir: Path) -> Iterator[Path]:

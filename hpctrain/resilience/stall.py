@@ -93,6 +93,7 @@ class StallWatch:
         self._has_reported_errors = False
         self._ended = False
         self._failure: tuple[int, float] | None = None  # the exit code of this rank, and when it ends the others
+        self._has_met = False  # whether `end_together` has been called: at the exit, and again in MPI_Finalize
         self._over = False
         self._wake = threading.Event()
         self._thread = threading.Thread(target=self._run, name="hpctrain stall watch", daemon=True)
@@ -119,8 +120,8 @@ class StallWatch:
         Use it if ranks can only end together, as with MPI. With a `failure_code`, this rank ends the others if they do
         not end soon: they may wait for it in a call that the watch does not see, such as one of mpi4py.
         """
-        if self._pid == os.getpid() and not self._over and self._can_communicate():
-            self._ended = True
+        if self._pid == os.getpid() and not self._has_met and self._can_communicate():
+            self._ended = self._has_met = True
             if failure_code:
                 self._failure = failure_code, time.perf_counter() + _SECONDS_AFTER_FAILURE
             self._wake.set()

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from hpctrain.base.notes import stored_notes
 from hpctrain.job.record import read_record
+from hpctrain.launch.write_journal import end_set_up
 from hpctrain.run.reporters.reporter import Reporter
 from hpctrain.run.run_state import RunState
 from hpctrain.run.start.decision import StartKind
@@ -70,6 +71,7 @@ class StartTransaction:
             run.checkpoint.release()
         if self.starter:
             self.starter.commit(keeps_record=keeps_record)
+            end_set_up()
         self.is_pending = False
         run.session.owns_summary = True
         if run.best:

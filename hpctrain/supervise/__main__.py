@@ -78,6 +78,7 @@ def _parser() -> Parser:
         help="keep the next launch waiting with its imports done, if memory allows (default: outside of Slurm)",
     )
     parser.add_argument("--debug", type=count, metavar="RANK", help="open pdb at its breakpoints, in a new run.dir")
+    parser.add_argument("--journal", type=Path, help=argparse.SUPPRESS)  # for a sweep
     add_interpreter_flags(parser, default_launcher="local; for mpi4py or several nodes mpirun, else srun")
     return parser
 
@@ -143,7 +144,7 @@ def _supervisor(arguments: Sequence[str]) -> Supervisor:
             *_checks(folder, job.checkpoint.backup, job.data, script),
         ]
         program = replace(program, checks=checks)
-    supervisor = Supervisor(name, folder, replace(program, arguments=arguments), policy, nodes)
+    supervisor = Supervisor(name, folder, replace(program, arguments=arguments, journal=given.journal), policy, nodes)
     access = job.run.access
     supervisor.restrict_output(access)
     with suppress(OSError), access.umask():  # the guard reports it

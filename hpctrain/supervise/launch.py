@@ -28,6 +28,7 @@ from hpctrain.launch.environment import (
     LAUNCH,
     LOCAL,
     for_launcher,
+    hash_seed_variable,
     job_gpus_variable,
     slurm_cores_per_rank,
     supervised,
@@ -36,6 +37,7 @@ from hpctrain.launch.interpreter import Interpreter, plan_options
 from hpctrain.launch.launcher_group import terminate_group
 from hpctrain.launch.step_gpus import StepGpus
 from hpctrain.launch.supervision import Supervision
+from hpctrain.launch.write_journal import journal_options
 from hpctrain.slurm.ranks_python import starts_container
 from hpctrain.supervise.sweep import memory_of, sweep
 
@@ -63,6 +65,7 @@ class Program:
         options: of Python, which a script has.
         checks: lines of shell that run before it, in its container.
         arguments: of the supervisor, with which it can be started again.
+        journal: the folder in which the ranks note the files that they write, for a sweep.
     """
 
     launcher: Sequence[str]
@@ -74,6 +77,7 @@ class Program:
     options: Sequence[str] = ()
     checks: Sequence[str] = ()
     arguments: Sequence[str] = ()
+    journal: Path | None = None
 
     def rank_command(self, command: Sequence[str], before: Sequence[str] = ()) -> list[str]:
         """What the launcher starts for this command, after the lines of shell `before`."""
@@ -105,6 +109,7 @@ class Launch:
         variables = {
             **program.variables,
             **job_gpus_variable(),
+            **hash_seed_variable(),
             **supervised(name, files.folder, files.launch, files.memory),
         }
         self._first_launch = files.launch
@@ -133,7 +138,8 @@ class Launch:
     def _command(self, program: Program, variables: Mapping[str, str], *, is_standby: bool) -> list[str]:
         interpreter, ranks = program.interpreter, self.placement.ranks
         python, options = interpreter.split_options()
-        command = [*python, *plan_options(ranks, LAUNCH), *(local_arguments(ranks) if self._is_local else ())]
+        command = [*python, *plan_options(ranks, LAUNCH), *journal_options(program.journal)]
+        command += local_arguments(ranks) if self._is_local else ()
         command += [*options, *program.options, *(_STANDBY if is_standby else ()), *program.words]
         if self._is_local and not interpreter.enter:
             return command

@@ -32,6 +32,7 @@ from hpctrain.sweep.edited_inputs import edited_inputs
 from hpctrain.sweep.grid import Grid, add_sweep_flags
 from hpctrain.sweep.record import SWEEP, SweepRecord, SweepRun
 from hpctrain.sweep.scheduler import Scheduler
+from hpctrain.sweep.shared_files import check_shared_files
 from hpctrain.sweep.slots import RunSlot, slots_of
 
 _DESCRIPTION = """\
@@ -42,7 +43,7 @@ with the runs that are not completed.
   hpctrain sweep --over lr=0.1,0.01 --ranks 2 --out rates -- train.py --lr {lr} --save {run_dir}/model.pt
 """
 _EPILOG = """\
-Exit codes: 0 all runs are completed; 1 some have failed; 2 bad input; 75 stopped.
+Exit codes: 0 all runs are completed; 1 some have failed, or have written the same file; 2 bad input; 75 stopped.
 See docs/sweeps.md."""
 
 
@@ -148,6 +149,9 @@ def _run(grid: Grid, record: SweepRecord, supervisors: dict[RunSlot, list[str]])
         if begins_anew:
             say(f"{run.name} begins anew: the backup of its directory is of a run with other settings")
         words = grid.words(point, run_dir.path.absolute(), begins_anew=begins_anew)
+        if grid.script or point.job.has_own_model:
+            record.journals.mkdir(mode=0o700, exist_ok=True)  # it gets copies of files from anywhere
+            words.insert(0, f"--journal={record.journals.absolute() / run.name}")
         return shell_line([*supervisors[slot], *words, *readers])
 
     variables = {environment.SETTINGS: ""}  # the points have them already
@@ -174,6 +178,7 @@ def _run(grid: Grid, record: SweepRecord, supervisors: dict[RunSlot, list[str]])
         raise Preempted(
             f"stopped with {statuses.count('completed')} of {len(runs)} completed; the same command goes on"
         )
+    check_shared_files(record.journals)
     if "failed" in statuses:
         raise HpctrainError(f"{statuses.count('failed')} of {len(runs)} runs failed; the same command tries them again")
     return 0

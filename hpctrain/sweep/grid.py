@@ -177,7 +177,7 @@ class Grid:
         for path in sorted(filter(self._is_in_image, {point.job.data.path for point in self.points})):
             yield note_on_unseen(path)
         if self.script and self.script.is_adopted and "run_dir" not in self._placeholders:
-            yield "if the script writes files, give it {run_dir} for them, or its runs will use each other's"
+            yield "if the script writes files, give it {run_dir} for them, or the sweep will fail at its end"
         if any(point.job.privacy.is_on for point in self.points):
             yield "each epsilon is that of one run: to publish several, or to choose among them, spends more"
 

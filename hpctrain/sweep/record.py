@@ -122,6 +122,11 @@ class SweepRecord:
         """The output of all starts of a run."""
         return self.folder / "logs" / f"{run.name}.log"
 
+    @property
+    def journals(self) -> Path:
+        """The folder with a `WriteJournal` for each run that has code of the user, under the run's name."""
+        return self.folder / ".journals"
+
     def write(self) -> None:
         """Write sweep.json. Only the holder of the folder's lock."""
         write_json(self.folder / SWEEP, {"format": FORMAT, "runs": [run.model_dump() for run in self.runs]})

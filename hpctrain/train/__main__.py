@@ -15,6 +15,7 @@ from hpctrain.errors import HpctrainError, Preempted, StoreUnavailableError
 from hpctrain.job.command_line import ParsedArguments, parse
 from hpctrain.launch.environment import LOCAL, Launcher, detect_launcher
 from hpctrain.launch.fast_exit import fast_exit
+from hpctrain.launch.hash_seed import restart_with_hash_seed
 from hpctrain.resilience.fatal import end_world, refuse
 
 if TYPE_CHECKING:
@@ -176,4 +177,5 @@ def _stage(job: Job, world: World) -> StagedCopies | None:
 
 
 if __name__ == "__main__":
+    restart_with_hash_seed()
     fast_exit(main())

@@ -36,6 +36,7 @@ CORE = Feature(
     "unit/parallel/* unit/resilience/* unit/run/* unit/run_dir/* unit/start/* unit/torch_support/* unit/tracing/* "
     "*/test_access.py */test_formatting.py */test_plotting.py */test_printable.py */test_system_calls.py "
     "*/test_text_encodings.py */test_url.py */test_whole_file.py */test_fresh_files.py */test_cached.py "
+    "*/test_signatures.py "
     "parallel/checkpoint/* parallel/collectives/* parallel/data/* parallel/distribute/* parallel/run/* "
     "system/checkpoint/* system/launch/* system/parallel/* system/resilience/* system/security/* system/test_lost_*",
     (
@@ -228,7 +229,7 @@ FEATURES = {
         "rehearse",
     ),
     "study": Feature(
-        "*study* system/commands/test_report.py",
+        "*study* system/commands/test_report.py */test_user_files.py",
         (
             "commands/test_study.py::test_a_study_runs_and_is_graded",
             "commands/test_study_causes.py::test_a_planted_cause_is_named_with_a_command_that_works[a slow rank]",

@@ -71,7 +71,7 @@ MAY_IMPORT = {
     "supervise": {"job", "comm", "resilience", "run_dir", "launch", "slurm"},
     "doctor": {"arrays", "comm", "collectives", "launch", "parallel", "run_dir", "run", "slurm"},
     "bench": {*COMMUNICATION, "job", "costs", "resilience", "launch"},
-    "study": {*RUNS, "costs", "strategies", "slurm"},
+    "study": {*RUNS, "costs", "strategies", "slurm", "rehearsal"},
     "sweep": {"job", "checkpoint", "resilience", "run_dir", "launch", "slurm", "run", "train", "study", "supervise"},
     "rehearsal": {"checkpoint", "launch", "run_dir"},
     "preview": {"arrays", "job", "data", "launch", "run", "train"},

@@ -11,14 +11,14 @@ from hpctrain.base.import_hooks import after_import
 from hpctrain.launch.preload import run_program
 from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.user_script import ADOPT
+from hpctrain.launch.write_watch import WriteWatch
 from hpctrain.services.recording.first_weights import watch_first_update
-from hpctrain.services.recording.write_watch import WriteWatch
 
 
 def main(words: list[str]) -> None:
     """NumPy must not load here, before the program has set its threads."""
     if orders := rehearsal_orders():
-        WriteWatch(orders).install()
+        WriteWatch(orders.journal).install()
         if tuple(words[:2]) == ADOPT:
             after_import("torch", lambda _: watch_first_update())
     run_program(words)

@@ -18,6 +18,7 @@ from hpctrain.data.stored_inputs import StoredInputs
 from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.launch.rehearsal_orders import RehearsalOrders
 from hpctrain.launch.write_journal import WriteJournal, file_stamp
+from hpctrain.launch.write_watch import SAVES
 from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.draws.recurrent_dropout import renew_cudnn_dropout
@@ -28,7 +29,6 @@ from hpctrain.run.service import Service
 from hpctrain.services.recording.draw_watch import DrawWatch, script_variables
 from hpctrain.services.recording.first_weights import FIRST_WEIGHTS
 from hpctrain.services.recording.state_probe import StateProbe
-from hpctrain.services.recording.write_watch import SAVES
 
 if TYPE_CHECKING:
     from hpctrain.run.run_state import RunState

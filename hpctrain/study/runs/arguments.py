@@ -11,23 +11,27 @@ from typing import Any
 
 from hpctrain.base.printable import shell_line
 from hpctrain.costs.links import link_of
+from hpctrain.costs.strategy import AVERAGE_NOW_AND_THEN
 from hpctrain.errors import InputError
 from hpctrain.job.arguments import Parser, count, positive
 from hpctrain.job.command_line import parse as parse_job
 from hpctrain.job.command_line import refuse_credentials
 from hpctrain.job.limits import RANKS, RANKS_OF_A_NODE, RUNS, check_count
 from hpctrain.job.load import load_job, name_from
+from hpctrain.job.source import JobSource
 from hpctrain.launch.user_script import UserScript, split_script
 from hpctrain.slurm.sbatch_flags import check_total_gpus
 from hpctrain.slurm.site import add_site_flags, site_of
 from hpctrain.study.forecast import LARGEST_WORLD, Scaling
 from hpctrain.study.runs.options import ForecastOptions, RequestOptions, StudyOptions
 from hpctrain.study.runs.slurm_jobs import SlurmOptions
+from hpctrain.study.runs.study_plan import STUDY, read_plan
 from hpctrain.study.runs.table_columns import TableOptions
 from hpctrain.study.runs.target import Target
 from hpctrain.study.runs.variants import variants_of
 
 _PROGRAM = "python -m hpctrain.study"
+_STEPS = 200
 _DESCRIPTION = """\
 Run a job on several numbers of ranks, and write a report of how it scales:
 
@@ -142,7 +146,7 @@ def _asked(given: argparse.Namespace, arguments: Sequence[str], script: UserScri
     if given.target:
         Target.of(given.target)
     name = (script.partial_job(request.overrides) if script else load_job(request.job, request.overrides)).run.name
-    return StudyOptions(
+    asked = StudyOptions(
         job=request.job or "",
         overrides=request.overrides,
         ranks=given.ranks,
@@ -151,7 +155,6 @@ def _asked(given: argparse.Namespace, arguments: Sequence[str], script: UserScri
         variants=variants_of(given.compare),
         out=given.out or Path("runs") / name / "study",
         target=given.target,
-        steps=given.steps,
         ranks_per_node=given.ranks_per_node or 0,
         launcher=given.launcher,
         forecast=ForecastOptions(tuple(dict.fromkeys(map(Scaling, given.forecast))), _link(given.link)),
@@ -160,6 +163,25 @@ def _asked(given: argparse.Namespace, arguments: Sequence[str], script: UserScri
         samples_per_rank=given.samples_per_rank or 0,
         samples_per_step=given.samples_per_step or 0,
     )
+    return replace(asked, steps=_default_steps(asked) if given.steps is None else given.steps)
+
+
+def _default_steps(asked: StudyOptions) -> int:
+    """A study has dozens of runs, so each is short, unless it needs its whole training or has a limit already."""
+    if (asked.out / STUDY).exists():  # further runs must be as long as the earlier ones
+        limits = {_step_limit(planned.settings) for planned in read_plan(asked.out).runs}
+        return limits.pop() if len(limits) == 1 and not _step_limit(asked.overrides) else 0
+    if asked.target or any(_step_limit([*asked.overrides, *variant]) for variant in asked.variants):
+        return 0
+    jobs = [*map(asked.load_job, asked.variants)]
+    rounds = [2 * job.parallel.sync_every for job in jobs if job.parallel.strategy in AVERAGE_NOW_AND_THEN]
+    steps = max([_STEPS, *rounds])
+    return 0 if all(0 < job.training.max_steps <= steps for job in jobs) else steps
+
+
+def _step_limit(settings: Sequence[str]) -> int:
+    """The last value of training.max_steps among them; 0 if there is none."""
+    return int(JobSource(None, settings, is_empty=True).value("training.max_steps") or 0)
 
 
 def _slurm(given: argparse.Namespace) -> SlurmOptions:
@@ -186,7 +208,12 @@ def _new_parser() -> Parser:
         metavar="KEY=A,B",
         help="a variant for each value; section.key=a,b+section.other=c adds a setting to b; several options combine",
     )
-    what.add_argument("--steps", type=count, default=0, metavar="N", help="steps of each run (default: as in the job)")
+    what.add_argument(
+        "--steps",
+        type=count,
+        metavar="N",
+        help=f"steps of each run; 0: the whole training (default: {_STEPS}; with --target, 0)",
+    )
     what.add_argument(
         "--target", default="", metavar="accuracy=0.95", help="report the cost of reaching this metric on test data"
     )

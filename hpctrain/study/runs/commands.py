@@ -93,9 +93,9 @@ def submit_new(new: NewStudy) -> int:
     if new.asked.script:
         check_script(new.asked.script, base, site)
     _check_script(new.asked, has_this_python=False)
-    threads = job.run.threads or threads_of_runs(new.asked.out) or base.cores_per_rank
-    each_run = (f"run.threads={threads}",)  # the same in all worlds, and at all sites
     base = with_gpu_needs(base, site, asks_slurm=not new.dry_run, may_add_cores=not new.slurm.cores_per_rank)
+    threads = job.run.threads or threads_of_runs(new.asked.out) or base.cores_per_rank or 1
+    each_run = (f"run.threads={threads}",)  # the same in all worlds, and at all sites
     show_account(base, site, job.cpu_setting, "the largest job of this study holds")
     asked = replace(new.asked, ranks_per_node=base.ranks_per_node)
     as_asked = make_plan(asked, launcher_of(base, site), python_of(base, site), each_run)
@@ -159,7 +159,7 @@ def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
                 keep_arguments(old.out, "request", old.arguments)
                 last = parse_existing("report", last_arguments(old.out).get("report", ["."]))
                 _write_report(plan, old.out, _forecast_options(plan, replace(last, out=old.out)), last.data)
-                say(f"- The request is also in {old.out}/report.html and {old.out}/tables/request.csv.")
+                say(f"The request is also in {old.out}/report.html and {old.out}/tables/request.csv.")
             except HpctrainError as problem:  # the study may be somebody else's
                 say(f"hpctrain: the request is not in the report: {problem}", file=sys.stderr)
         case "continue" if plan.timings:

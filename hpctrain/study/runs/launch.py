@@ -30,9 +30,10 @@ from hpctrain.launch.command import (
     needs_shell,
 )
 from hpctrain.launch.cores import cores_of_node
-from hpctrain.launch.environment import SETTINGS, allocated_cores, for_launcher
+from hpctrain.launch.environment import SETTINGS, allocated_cores, for_launcher, hash_seed_variable
 from hpctrain.launch.interpreter import plan_options
 from hpctrain.launch.launcher_group import terminate_group
+from hpctrain.launch.write_journal import journal_options
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.study.runs.options import StudyOptions
 from hpctrain.study.runs.study_plan import OTHER_PYTHON, PlannedRun, StudyPlan, threads_of_runs
@@ -84,13 +85,15 @@ def settings_of_launch(asked: StudyOptions, job: Job, launcher: str) -> Settings
     return (f"run.threads={threads}", *([] if launcher or asked.script else ["run.local_ranks={ranks}"]))
 
 
-def command_of(plan: StudyPlan, planned: PlannedRun, out: Path) -> str:
-    """A run as one line of shell, to be started in the plan's folder."""
+def command_of(plan: StudyPlan, planned: PlannedRun, out: Path, journal: Path | None = None) -> str:
+    """A run as one line of shell, to be started in the plan's folder. `journal`: see `FileGuard`."""
     launcher = plan.launcher.replace("{ranks}", str(planned.ranks)).replace("{nodes}", str(planned.nodes))
     if plan.script:
-        return _command_of_script(plan, launcher, (*planned.settings, f"run.dir={out / planned.directory}"), planned)
+        settings = (*planned.settings, f"run.dir={out / planned.directory}")
+        return _command_of_script(plan, launcher, settings, planned, journal)
     job = [plan.job] if plan.job else []
     training = ["-m", "hpctrain.train", *job, *planned.settings, f"run.dir={out / planned.directory}"]
+    training = [*journal_options(journal), *training]
     if not launcher:
         return f"{plan.python} {shell_line(training)}"
     words = [*plan_options(planned.ranks), *training]
@@ -105,15 +108,18 @@ def _with_other_python(plan: StudyPlan, launcher: str, variables: list[str], wor
     return f"{launcher} {shell_line(in_container(command))} {plan.python}"
 
 
-def _command_of_script(plan: StudyPlan, launcher: str, settings: Settings, planned: PlannedRun) -> str:
+def _command_of_script(
+    plan: StudyPlan, launcher: str, settings: Settings, planned: PlannedRun, journal: Path | None
+) -> str:
     # Lightning must be told its devices and nodes, which differ from run to run.
     sizes = {"ranks": planned.ranks, "nodes": planned.nodes, "ranks_per_node": planned.ranks // planned.nodes}
     words = [_SIZE.sub(lambda match: str(sizes[match[1]]), word) for word in plan.rank_words] or plan.script
     options = plan_options(planned.ranks, SETTINGS) if launcher else local_arguments(planned.ranks)
-    variable = f"{SETTINGS}={shlex.join(settings)}"
+    options = [*journal_options(journal), *options]
+    variables = [f"{name}={value}" for name, value in {SETTINGS: shlex.join(settings), **hash_seed_variable()}.items()]
     if plan.python.startswith(OTHER_PYTHON):
-        return _with_other_python(plan, launcher, [variable], [*options, *words])
-    command = f"env {shell_line([variable])} {plan.python} {shell_line([*options, *words])}"
+        return _with_other_python(plan, launcher, variables, [*options, *words])
+    command = f"env {shell_line(variables)} {plan.python} {shell_line([*options, *words])}"
     if launcher and needs_shell(plan.script):
         command = shell_line(in_shell(command))
     return f"{launcher} {command}".lstrip()

@@ -70,7 +70,7 @@ class _ComputeRequest:
     def __init__(self, found: Findings, plan: StudyPlan, out: Path, asked: RequestOptions) -> None:
         self._found, self._plan, self._out, self._asked = found, plan, out, asked
         self._notes: list[str] = []
-        self._warnings: list[str] = []  # notes that come first, and that the page shows too
+        self._warnings: list[str] = []  # notes that make the hours unfit to quote; the page shows them too
         self._totals: dict[str, list[float]] = {}
         self._table: list[tuple[str, ...]] = []
         self._reserve = 0.0  # node-hours from the forecasts to the upper ends of their intervals
@@ -109,8 +109,11 @@ class _ComputeRequest:
         lines.append("\nFor the proposal, in place of the plan in the report's paragraph")
         lines.append(textwrap.fill(paragraph, 100, break_on_hyphens=False) + "\n")
         warnings = tuple(dict.fromkeys(self._warnings))
-        for note in dict.fromkeys([*warnings, *self._notes, *(caveat.warning for caveat in caveats(self._found))]):
-            lines.append(textwrap.fill(note, 100, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False))
+        # Those that decide come last, where a terminal leaves them in view.
+        deciding = [*warnings, *(caveat.warning for caveat in serious_caveats(self._found))]
+        others = [*self._notes, *(caveat.warning for caveat in caveats(self._found))]
+        lines += _list("Assumptions", [note for note in others if note not in deciding])
+        lines += _list("Before you quote these hours", deciding)
         head = ("job", "nodes", "runs", "steps per run", "hours per run", *self._totals)
         totals = (_written(sum(hours) * factor) for hours in self._totals.values())
         total = (f"total with {self._asked.margin}% margin", "", "", "", "", *totals)
@@ -193,7 +196,9 @@ class _ComputeRequest:
                 f" Our largest run had {formatting.count(largest.ranks, 'rank')}, too few for a forecast of "
                 f"{_nodes(far)}: those times are a rough estimate, which we will check first."
             )
-            self._notes.append(f"Measure more ranks before you quote a job of over {FARTHEST} times the measured size.")
+            self._warnings.append(
+                f"Measure more ranks before you quote a job of over {FARTHEST} times the measured size."
+            )
         return (
             f"We plan {formatting.listed(self._planned)}, for {self._subject}. {basis} "
             f"{margin if self._asked.margin else 'We'} request {amounts[0]}{others}."
@@ -225,7 +230,7 @@ class _ComputeRequest:
             *forecast.notes,
         ]
         if ranks < nearest.ranks:
-            self._notes.append(f"No run has completed on fewer than {nearest.ranks:,} ranks: it may not fit there.")
+            self._warnings.append(f"No run has completed on fewer than {nearest.ranks:,} ranks: it may not fit there.")
         if point.seconds.high > 2 * point.seconds.value:
             # The interval widens with the distance, so advise a size near the job that has not been measured.
             advised = min(nodes, max(2 * nearest.nodes, nodes // 4))
@@ -234,7 +239,7 @@ class _ComputeRequest:
                 f"exceeds the planned hours: measure {formatting.count(advised, 'node')} before you apply."
             )
         if point.batch_size > (most := nearest.steps_per_epoch * nearest.samples_per_step) > 0:
-            self._notes.append(
+            self._warnings.append(
                 f"A step of {point.batch_size:,} samples needs more data: the training set of the study has at most "
                 f"{most:,.0f}."
             )
@@ -372,7 +377,7 @@ class _ComputeRequest:
         if self._found.study.is_imported and world.gpus:
             gpus = gpus or self._per_node
         if gpus and world.runs[0].device == "CPUs":
-            self._notes.append(
+            self._warnings.append(
                 "The runs computed on CPUs, so these GPU-hours charge for idle GPUs, and say nothing about the speed "
                 "of one: run the study on GPUs."
             )
@@ -391,6 +396,12 @@ class _ComputeRequest:
             )
         units = {"core": cores or node.get("cores", 0), "GPU": gpus or (world.gpus and len(node.get("gpus", ())))}
         return {unit: number for unit, number in units.items() if number}
+
+
+def _list(title: str, notes: Sequence[str]) -> list[str]:
+    """The lines of a list, which ends with an empty line; none without notes."""
+    wrapper = textwrap.TextWrapper(100, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False)
+    return [title, *map(wrapper.fill, dict.fromkeys(notes)), ""] if notes else []
 
 
 def _data_size(world: ScalingPoint) -> int:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import shutil
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, fields
 from itertools import count
 from pathlib import Path
@@ -13,7 +14,7 @@ from typing import Any
 
 from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import write_json, write_whole
-from hpctrain.errors import InputError
+from hpctrain.errors import EnvironmentProblem, InputError
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.step_gpus import StepGpus
 from hpctrain.run.summary import steady_rate
@@ -24,6 +25,7 @@ from hpctrain.study.forecast import Scaling
 from hpctrain.study.report.exports import as_csv
 from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.adopted_runs import NO_SAMPLES, notes_on_adopted, too_few_steps
+from hpctrain.study.runs.file_guard import FileGuard
 from hpctrain.study.runs.finished import FinishedRun
 from hpctrain.study.runs.launch import command_of
 from hpctrain.study.runs.read import finished_run, finished_runs, read_run
@@ -62,25 +64,46 @@ def run_missing(
     finished = finished_runs(plan, out)
     if not missing:
         warn_of_edited_code(plan, out, finished)
-    for number, planned in enumerate(missing, 1):
-        if not mixes_code:
-            refuse_edited_code(plan, out, finished)
-        start = time.monotonic()
-        run = rows[planned.directory] = _run(plan, planned, out, launch)
-        write_table(_as_measured(plan, rows.values()), out)
-        if run.error in (NO_RUN, too_few_steps(0)):  # each further run would be its whole training again
-            raise InputError(f"{run.error}; its output is in {planned.log(out)}")
-        title = str(planned)
-        if plan.rank_words:  # its mode is not known yet
-            title = title.replace(f", {planned.mode.value},", ",", 1)
-        say(f"[{number}/{len(missing)}] {title}: {_how_it_went(run)}, {time.monotonic() - start:.1f} s")
-        _check_samples([run])
-        finished += filter(None, [finished_run(plan, planned, out)])
+    with _guard(plan, missing, out, say) as guard:
+        for number, planned in enumerate(missing, 1):
+            if not mixes_code:
+                refuse_edited_code(plan, out, finished)
+            start = time.monotonic()
+            with guard.undoing_files() if guard else nullcontext() as journal:
+                run = rows[planned.directory] = _run(plan, planned, out, launch, journal)
+            write_table(_as_measured(plan, rows.values()), out)
+            if run.error in (NO_RUN, too_few_steps(0)):  # each further run would be its whole training again
+                raise InputError(f"{run.error}; its output is in {planned.log(out)}")
+            title = str(planned)
+            if plan.rank_words:  # its mode is not known yet
+                title = title.replace(f", {planned.mode.value},", ",", 1)
+            say(f"[{number}/{len(missing)}] {title}: {_how_it_went(run)}, {time.monotonic() - start:.1f} s")
+            _check_samples([run])
+            finished += filter(None, [finished_run(plan, planned, out)])
     add_slurm_energy(filter(None, (finished_run(plan, planned, out) for planned in missing)))
     write_table(runs := read_all(plan, out), out)
     if any(run.is_adopted for run in runs):
         say("\n".join([*notes_on_adopted(plan, finished), mode_in_words(runs)]))
     return runs
+
+
+@contextmanager
+def _guard(
+    plan: StudyPlan, missing: Sequence[PlannedRun], out: Path, say: Callable[[str], None]
+) -> Iterator[FileGuard | None]:
+    """None if no code of the user will run: hpctrain's own writes only into the run directories, and into caches."""
+    variants = {planned.variant: planned for planned in missing}.values()
+    if not any(plan.script or plan.load_job(planned).has_own_model for planned in variants):
+        yield None
+        return
+    try:
+        guard = FileGuard([*plan.script, *missing[0].settings], out)
+    except OSError as error:
+        raise EnvironmentProblem(f"{out} cannot take the copies of your files: {error.strerror}") from None
+    try:
+        yield guard
+    finally:
+        guard.close(say)
 
 
 def _check_samples(runs: Iterable[StudyRun]) -> None:
@@ -99,7 +122,7 @@ def _as_measured(plan: StudyPlan, runs: Iterable[StudyRun]) -> list[StudyRun]:
     return with_measured_mode([*runs]) if plan.script else [*runs]
 
 
-def _run(plan: StudyPlan, planned: PlannedRun, out: Path, launch: Launch) -> StudyRun:
+def _run(plan: StudyPlan, planned: PlannedRun, out: Path, launch: Launch, journal: Path | None) -> StudyRun:
     """Run one, and read its result."""
     run_dir = planned.run_dir(out).path
     if afresh(run_dir).exists():
@@ -108,7 +131,7 @@ def _run(plan: StudyPlan, planned: PlannedRun, out: Path, launch: Launch) -> Stu
         _clear(RunDir(run_dir), out)  # NFS cannot remove a folder while the file of its lock is open
     planned.log(out).unlink(missing_ok=True)
     gpus = StepGpus.of(plan.launcher.split()) if plan.launcher.strip() else StepGpus()
-    launch("; ".join([*gpus.shell_lines, command_of(plan, planned, out)]), planned.log(out))
+    launch("; ".join([*gpus.shell_lines, command_of(plan, planned, out, journal)]), planned.log(out))
     return read_run(plan, planned, out)
 
 

@@ -21,12 +21,13 @@ from hpctrain.costs.traffic import Allocation
 from hpctrain.errors import EnvironmentProblem, InputError
 from hpctrain.job.settings import Job
 from hpctrain.slurm import queue
+from hpctrain.slurm.account import Account
 from hpctrain.slurm.options import directives, sbatch_arguments
 from hpctrain.slurm.ranks_python import conda_programs
-from hpctrain.slurm.resources import SlurmResources, check, num_gpus
+from hpctrain.slurm.resources import SlurmResources, check
 from hpctrain.slurm.script import environment, launcher
 from hpctrain.slurm.site import Site
-from hpctrain.slurm.sizing import cores_per_rank
+from hpctrain.slurm.sizing import cores_per_rank, with_gpus_and_ranks
 from hpctrain.slurm.template import quoted
 from hpctrain.slurm.user_shell import OWN_SHELL, in_place_of_this_shell
 from hpctrain.study.runs.study_plan import OTHER_PYTHON, PlannedRun, StudyPlan
@@ -84,13 +85,23 @@ class StudyJob:
 def base_batch(asked: SlurmOptions, job: Job, largest: int, ranks_per_node: int, python: str) -> SlurmResources:
     """Resources common to all jobs: full nodes of the largest world, so that a rank has as many cores in each.
 
-    `ranks_per_node` 0 is a rank for each GPU, or enough ranks to fill the nodes, or one. If nothing says how many cores
-    a rank has, it has one: by Slurm's own defaults a single rank may have a whole node, and eight of them a core each.
+    `ranks_per_node` 0 is a rank for each GPU, or enough ranks to fill the nodes, or one. GPUs get their ranks and cores
+    as in `submit`. On CPUs a rank has one core by default: by Slurm's own defaults a single rank may have a whole node,
+    and eight of them a core each.
 
     Raises InputError if this does not fit the site.
     """
-    gpus = num_gpus(asked.gpus_per_node, job.needs_gpus, asked.site)
-    ranks_per_node = ranks_per_node or gpus or (-(-largest // asked.nodes) if asked.nodes else 1)
+    node = with_gpus_and_ranks(
+        SlurmResources(name=job.run.name, ranks_per_node=ranks_per_node),
+        asked.site,
+        asked.gpus_per_node,
+        job.parallel,
+        needs_gpus=job.needs_gpus,
+        cpu_setting=job.cpu_setting,
+    )
+    has_gpus = Account.of(node, asked.site).has_gpus
+    if not ranks_per_node:
+        ranks_per_node = node.ranks_per_node if has_gpus else -(-largest // (asked.nodes or largest))
     nodes = Allocation(largest, ranks_per_node).num_nodes
     if asked.nodes and nodes > asked.nodes:
         raise InputError(
@@ -100,7 +111,7 @@ def base_batch(asked: SlurmOptions, job: Job, largest: int, ranks_per_node: int,
         name=job.run.name,
         nodes=nodes,
         ranks_per_node=ranks_per_node,
-        gpus_per_node=gpus,
+        gpus_per_node=node.gpus_per_node,
         time=asked.time,
         mail=asked.mail,
         python="python" if asked.site.names_python else python,
@@ -109,7 +120,7 @@ def base_batch(asked: SlurmOptions, job: Job, largest: int, ranks_per_node: int,
         is_supervised=False,
     )
     cores = asked.cores_per_rank or cores_per_rank(batch, asked.site, job.run.threads)
-    return replace(batch, cores_per_rank=cores or 1)
+    return replace(batch, cores_per_rank=cores if has_gpus else cores or 1)
 
 
 def launcher_of(batch: SlurmResources, site: Site) -> str:

@@ -4,7 +4,6 @@ import gc
 import json
 import multiprocessing
 import os
-import runpy
 import signal
 import socket
 import sys
@@ -12,7 +11,7 @@ from importlib import import_module
 from pathlib import Path
 
 from hpctrain.launch.local_launch import fork_local_ranks
-from hpctrain.launch.preload import preload_for_fork
+from hpctrain.launch.preload import preload_for_fork, run_program
 
 SCRIPT = str(Path(__file__).with_name("transformers_script.py"))
 
@@ -29,7 +28,7 @@ def run_rank(ranks, settings, argument, port):
     os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE=str(ranks), LOCAL_WORLD_SIZE=str(ranks))
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
     sys.argv = [SCRIPT, argument]
-    runpy.run_path(SCRIPT)
+    run_program(sys.argv)
     return 0
 
 
@@ -53,7 +52,6 @@ def serve():
         print(code, flush=True)
 
 
-multiprocessing.set_start_method("fork")  # workers too are spared the slow imports
 os.environ.update(HF_HUB_OFFLINE="1", OMP_NUM_THREADS="1")
 preload_for_fork(["torch", "hpctrain.adopt.adoption"], 2, threads=1)
 for module in ("transformers.trainer", "transformers.models.bert.modeling_bert", "hpctrain.train.run"):

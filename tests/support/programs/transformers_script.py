@@ -236,21 +236,24 @@ def result_of(trainer):
     }
 
 
-defaults = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "num_train_epochs": 2}
-defaults |= {"learning_rate": 0.05, "logging_steps": 2, "save_strategy": "no", "label_names": ["labels"]}
-defaults |= {"use_cpu": True}
-args = TrainingArguments("out", report_to=[], disable_tqdm=True, **defaults | arguments)
-Path("out").mkdir(exist_ok=True)
-if "lost_name" in features:
-    runpy.run_path(str(Path(__file__).parents[1] / "renamed_names.py"))["rename"]([Trainer], "_globalstep_last_logged")
-if args.fsdp:
-    allow_fsdp_on_cpus()
-if "mapped" in features and "hpctrain.adopt.adopted_run" in sys.modules:
-    import_module("hpctrain.adopt.torch_weight_copies").MOST_BYTES_IN_MEMORY = 0
-set_seed(1)
-trainer = create_trainer()
-results = [result_of(trainer)]
-if "calls" in features:
-    results += [result_of(trainer), result_of(create_trainer())]
-if args.process_index == 0:
-    Path("result.json").write_text(json.dumps(results))
+if __name__ == "__main__":
+    defaults = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "num_train_epochs": 2}
+    defaults |= {"learning_rate": 0.05, "logging_steps": 2, "save_strategy": "no", "label_names": ["labels"]}
+    defaults |= {"use_cpu": True}
+    args = TrainingArguments("out", report_to=[], disable_tqdm=True, **defaults | arguments)
+    Path("out").mkdir(exist_ok=True)
+    if "lost_name" in features:
+        runpy.run_path(str(Path(__file__).parents[1] / "renamed_names.py"))["rename"](
+            [Trainer], "_globalstep_last_logged"
+        )
+    if args.fsdp:
+        allow_fsdp_on_cpus()
+    if "mapped" in features and "hpctrain.adopt.adopted_run" in sys.modules:
+        import_module("hpctrain.adopt.torch_weight_copies").MOST_BYTES_IN_MEMORY = 0
+    set_seed(1)
+    trainer = create_trainer()
+    results = [result_of(trainer)]
+    if "calls" in features:
+        results += [result_of(trainer), result_of(create_trainer())]
+    if args.process_index == 0:
+        Path("result.json").write_text(json.dumps(results))

@@ -33,7 +33,9 @@ print("weight", weights.item())
 """
 
 
-@pytest.mark.parametrize("name", ["mpich", *(pytest.param(n, marks=pytest.mark.slow) for n in LAUNCHES if n != "mpich")])
+@pytest.mark.parametrize(
+    "name", ["mpich", *(pytest.param(n, marks=pytest.mark.slow) for n in LAUNCHES if n != "mpich")]
+)
 def test_a_stop_loses_no_worker_and_the_next_start_ends(start, repository, tmp_path, request, name):
     launcher, number, imports = LAUNCHES[name]
     with socket.create_server(("127.0.0.1", 0)) as probe:

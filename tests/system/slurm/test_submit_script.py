@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import sys
 from collections.abc import Callable
@@ -101,3 +102,28 @@ def test_a_plain_loop_goes_on_to_its_save_and_is_requeued(start, launch, cluster
     assert "goes on until its next save, for at most" in done.stdout
     assert "{newest:out/step_*} is out/step_100" in done.stdout
     assert "ends with 150" in done.stdout
+
+
+@pytest.mark.slow
+def test_a_ddp_script_with_workers_passes_two_time_limits(start, launch, cluster, repository, tmp_path):
+    script = (str(RAIN.with_name("ddp_with_workers.py")), "--resume={newest:out/epoch_*.pt}")
+    calm, limited = tmp_path / "calm", tmp_path / "limited"
+    for folder in (calm, limited):
+        folder.mkdir()
+    how = {"env": {**cluster, "PYTHONPATH": str(repository)}, "cwd": limited}
+    options = ("--ranks-per-node", "2", "--time", "20", "--follow", "run.dir=run")
+    followed = start(sys.executable, "-m", "hpctrain.submit", *options, "--", *script, "--pause", **how)
+    for epoch in (1, 2):  # in the middle of each comes the signal that Slurm sends before a time limit
+        followed.wait_until((limited / f"paused-{epoch}").exists, f"epoch {epoch}", SECONDS)
+        (log,) = limited.glob("runs/ddp_with_workers/slurm-*.log")
+        assert launch("scancel", "--signal=USR1", "--batch", log.stem.removeprefix("slurm-"), **how).returncode == 0
+        followed.wait_until(lambda: followed.stdout().count("until its next save") == epoch, "the request", SECONDS)  # noqa: B023
+        (limited / f"go-{epoch}").touch()
+    done = followed.finish(2 * SECONDS)
+    assert done.returncode == 0
+    assert "Traceback" not in done.stdout
+    assert re.findall(r"is out/epoch_(\d)", done.stdout) == ["1", "2"]  # no epoch is repeated
+
+    undisturbed = launch("hpctrain", "supervise", "--ranks", "2", "--", *script, cwd=calm, timeout=SECONDS)
+    (weights,) = re.findall(r"weights \[.*", undisturbed.stdout)
+    assert weights in done.stdout

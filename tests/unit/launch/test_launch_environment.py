@@ -143,7 +143,8 @@ def test_the_override() -> None:
     separate = {**SRUN, "HPCTRAIN_LAUNCHER": "none"}
     assert detect_launcher(separate) == ALONE
     assert "a world of one, although srun has started several" in notes_on_override(separate)[0]
-    assert for_launcher(separate) == SRUN
+    assert for_launcher(separate) == {**SRUN, "PYTHONHASHSEED": "0"}
+    assert for_launcher({"PYTHONHASHSEED": "random"}) == {"PYTHONHASHSEED": "random"}
     local = {"HPCTRAIN_LOCAL_RANK": "1", "HPCTRAIN_LOCAL_SIZE": "2"}
     assert detect_launcher(separate | local) == Launcher("local", 1, 2, 1, 2)
     assert detect_launcher({**SRUN, "HPCTRAIN_LAUNCHER": "mpi"}) == detect_launcher(SRUN)

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from made_runs import MadeRuns, with_steps_of
 
+from hpctrain import submit
 from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError, Preempted
 from hpctrain.launch import directory_lock
 from hpctrain.launch.environment import Launcher
@@ -25,7 +26,7 @@ from hpctrain.study.results import Study
 from hpctrain.study.runs import commands
 from hpctrain.study.runs.arguments import ExistingStudy, NewStudy, parse
 from hpctrain.study.runs.slurm_jobs import StudyJob
-from hpctrain.study.runs.study_plan import read_plan
+from hpctrain.study.runs.study_plan import keep_plan, make_plan, read_plan
 
 SMALL = ("model.engine=numpy", "--ranks", "1,2", "--repeats", "1", "--launcher", "mpirun -n {ranks}")
 
@@ -285,7 +286,8 @@ def test_a_request_shows_its_arithmetic_and_marks_forecasts(capsys: pytest.Captu
     options = "--smallest 1 --largest 64 --runs 50,20 --steps 1e6 --cores-per-node 128 --gpus-per-node 4"
     assert run("request", "s", *options.split()) == 0
     _, small, large, total, *texts = capsys.readouterr().out.split("\n\n")
-    paragraph, notes = (" ".join(text.split()) for text in texts)
+    paragraph, notes, deciding, _ = (" ".join(text.split()) for text in texts)
+    assert deciding.startswith("Before you quote these hours")
     assert "1.50 s set-up + 1,000,000 steps x 0.360 s = 100 h" in small
     assert "50 runs x 1 node x 100 h = 5,000" in small
     assert "5,000 node-hours x 128 cores = 640,000" in small
@@ -304,11 +306,11 @@ def test_a_request_shows_its_arithmetic_and_marks_forecasts(capsys: pytest.Captu
     assert "We plan 50 runs of 1,000,000 steps on 1 node (about 100 hours each) and 20 runs" in paragraph
     assert "We measured the time of a step on CPUs" in paragraph
     assert "too few for a forecast of 64 nodes" in paragraph
-    assert "GPU-hours charge for idle GPUs" in notes
+    assert "GPU-hours charge for idle GPUs" in deciding
     assert f"we request {requested:,} node-hours" in paragraph
     assert "assumes 1 port of hdr200" in notes
     assert "use 2 of the 128 cores" in notes
-    assert "A step of 8,192 samples needs more data" in notes
+    assert "A step of 8,192 samples needs more data" in deciding
     run("request", "s", "--largest", "2", "--ranks-per-node", "16", "--steps", "9")
     assert "16 ranks on a node extrapolates from 2" in capsys.readouterr().out
     for wrong, message in {
@@ -398,3 +400,42 @@ def test_steps_of_srun_get_their_energy_from_sacct(reports: list[Study], monkeyp
     assert (first.energy_source, first.joules, first.watts) == ("Slurm", 6000, 300)
     assert first.joules_per_sample == 300 / first.samples_per_second
     assert [each.joules for each in others] == [None] * 3
+
+
+@pytest.mark.parametrize(
+    ("words", "steps"),
+    [
+        ("", 200),
+        ("--steps 0", 0),
+        ("--steps 30", 30),
+        ("--target accuracy=0.9", 0),
+        ("training.max_steps=5000", 0),  # the setting itself limits the runs
+        ("parallel.strategy=local_sgd parallel.sync_every=500", 1000),
+    ],
+)
+def test_a_run_is_short_unless_the_whole_training_is_asked_for(tmp_path: Path, words: str, steps: int) -> None:
+    assert parse([*SMALL, "--out", str(tmp_path), *words.split()]).asked.steps == steps
+
+
+@pytest.mark.parametrize("steps", [0, 30])
+def test_further_runs_are_as_long_as_those_of_the_stored_study(tmp_path: Path, steps: int) -> None:
+    words = [*SMALL, "--out", str(tmp_path)]
+    keep_plan(make_plan(parse([*words, f"--steps={steps}"]).asked, "", "python", ()), tmp_path)
+    assert parse(words).asked.steps == steps
+
+
+@pytest.mark.parametrize(
+    "gpus", ["--gpus-per-node=4", "--option=--gres=gpu:4", "--gpus-per-node=4 --option=--exclusive"]
+)
+def test_a_study_asks_for_the_ranks_and_cores_that_submit_does(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], gpus: str
+) -> None:
+    def sizes() -> set[str]:
+        return set(re.findall(r"(?m)^#SBATCH --(?:cpus-per-task|ntasks-per-node|mem)=.*", capsys.readouterr().out))
+
+    words = ["--nodes=2", "--time=10", "--dry-run", *gpus.split()]
+    assert submit.main(words) == 0
+    of_job = sizes()
+    assert main(["--ranks=4,8", "--submit", f"--out={tmp_path}", *words]) == 0
+    assert sizes() == of_job
+    assert "#SBATCH --ntasks-per-node=4" in of_job

@@ -69,8 +69,10 @@ def study(*arguments: str, batch: Callable[[int], int] = lambda ranks: 64) -> li
 
 def test_the_report_has_what_was_measured_and_nothing_of_a_job(reports: list[Study]) -> None:
     first, _ = study(*SMALL, "--target", "rmse<=0.6", "--", "rain.py", "--lr", "3e-4")
-    python = f"{first.split()[-8]} -X hpctrain_ranks=1 -X hpctrain_variable=HPCTRAIN_SETTINGS"
-    assert first.endswith(f"run.dir=runs/rain/study/runs/strong-1-ranks-1' {python} rain.py --lr 3e-4")
+    *_, settings, seed, _ = shlex.split(first.partition(" -X ")[0])
+    assert settings.endswith("run.dir=runs/rain/study/runs/strong-1-ranks-1")
+    assert seed.startswith("PYTHONHASHSEED=")
+    assert first.endswith("journal-1 -X hpctrain_ranks=1 -X hpctrain_variable=HPCTRAIN_SETTINGS rain.py --lr 3e-4")
     assert "training.max_steps=40" in first
     found = Findings.of(reports[-1])
     assert found.study.description[-1] == "strategy: all_reduce"
@@ -136,6 +138,6 @@ def test_a_plan_of_format_2_whose_ranks_need_no_mpi() -> None:
     Path("study.json").write_text(FORMAT_2)
     plan = read_plan(Path())
     assert command_of(plan, plan.runs[0], Path("out")) == (
-        "env 'HPCTRAIN_SETTINGS=run.seed=0 run.dir=out/runs/strong-2-ranks-1' python -m hpctrain.local -n 2 rain.py "
-        "--lr 3e-4"
+        "env 'HPCTRAIN_SETTINGS=run.seed=0 run.dir=out/runs/strong-2-ranks-1' PYTHONHASHSEED=0 "
+        "python -m hpctrain.local -n 2 rain.py --lr 3e-4"
     )

@@ -1,4 +1,4 @@
-"""`WriteWatch`: enters each file in the journal of a rehearsal, before the program changes it."""
+"""`WriteWatch`: enters each file in a `WriteJournal`, before the program changes it."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from types import ModuleType
 from typing import Any
 
 from hpctrain.base.import_hooks import after_import
-from hpctrain.launch.rehearsal_orders import NO_RESULTS, RehearsalOrders
+from hpctrain.launch.rehearsal_orders import NO_RESULTS
 from hpctrain.launch.saved_files import looks_like_save
-from hpctrain.launch.write_journal import WriteJournal
+from hpctrain.launch.write_journal import WriteJournal, journal_of_process
 
 SAVES: list[str] = []
 """The files like checkpoints that this process has written since the recorder has last looked."""
@@ -37,9 +37,10 @@ _WRITERS = (
 class WriteWatch:
     """It does not see what other programs write, nor other libraries in C: `FileInventory` covers those."""
 
-    def __init__(self, orders: RehearsalOrders) -> None:
-        self._journal = WriteJournal(orders.journal)
-        self._rehearsal = Path(orders.folder).parent
+    def __init__(self, journal: Path) -> None:
+        """`journal` lies two levels below the folder of a rehearsal, a study or a sweep, which is not watched."""
+        self._journal = WriteJournal(journal)
+        self._own_folder = journal.parents[1]
         self._working_directory = Path.cwd()
 
     def install(self) -> None:
@@ -68,7 +69,7 @@ class WriteWatch:
         # "r+" is left out: it is the default of numpy.memmap, so a whole data set would be copied.
         is_write = event == "os.truncate" or (event == "open" and arguments[2] & (os.O_CREAT | os.O_TRUNC))
         if is_write and not isinstance(arguments[0], int):
-            self._before_write(arguments[0])
+            self._before_write(arguments[0], appends=event == "open" and bool(arguments[2] & os.O_APPEND))
         elif event in _CHANGED:
             paths = [_absolute(arguments[path], arguments[folder]) for path, folder in _CHANGED[event]]
             if event == "os.rename" and not paths[0].is_symlink():  # a folder takes its files along
@@ -78,20 +79,26 @@ class WriteWatch:
                 if event != "os.mkdir" or not os.path.lexists(path):
                     self._add(path)
 
-    def _before_write(self, target: Any, *, is_save: bool = False) -> None:
+    def _before_write(self, target: Any, *, is_save: bool = False, appends: bool = False) -> None:
         path = Path(os.path.realpath(os.fsdecode(target)))
-        if self._add(path) and (is_save or looks_like_save(path.name)):
+        if self._add(path, appends=appends) and (is_save or looks_like_save(path.name)):
             SAVES.append(str(path))
 
-    def _add(self, path: Path) -> bool:
+    def _add(self, path: Path, *, appends: bool = False) -> bool:
         """Returns whether the path may be a result of the program."""
-        if path.is_relative_to(self._rehearsal) or path.parts[1:2] in (("dev",), ("proc",), ("sys",)):
+        if path.is_relative_to(self._own_folder) or path.parts[1:2] in (("dev",), ("proc",), ("sys",)):
             return False
         # The user's own folder may be below a cache.
         if NO_RESULTS.search("/" + os.path.relpath(path, self._working_directory)):
             return False
-        self._journal.add(path)
+        self._journal.add(path, appends=appends)
         return True
+
+
+def watch_if_asked() -> None:
+    """Keep the journal that `journal_options` have named."""
+    if journal := journal_of_process():
+        WriteWatch(journal).install()
 
 
 def _absolute(name: Any, folder_descriptor: int | None) -> Path:
