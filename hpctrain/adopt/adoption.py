@@ -23,11 +23,11 @@ from typing import Any
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.cli_config import adapt_cli
 from hpctrain.adopt.first_failure import DeathNotice, end_after_failure
-from hpctrain.adopt.meeting import Meeting
 from hpctrain.adopt.mpi_calls import mpi_kept_open
 from hpctrain.adopt.optimizer_steps import OptimizerSteps
 from hpctrain.adopt.plain_loop import PlainLoop
 from hpctrain.adopt.rendezvous import gloo_network, torchrun_variables
+from hpctrain.adopt.roll_call import RollCall
 from hpctrain.adopt.signals import BackendConnections
 from hpctrain.adopt.trainer_gate import LIBRARIES, TrainerGate
 from hpctrain.base.import_hooks import after_import, before_import_statement, hide_until_imported
@@ -53,7 +53,7 @@ class Adoption:
         self._pid = os.getpid()
         self._run: AdoptedRun | None = None
         self._may_open_own_run = False
-        self._meeting = Meeting(world.comm)
+        self._roll_call = RollCall(world.comm)
         self._are_steps_counted = True
         self._connections = BackendConnections()
         self._loop = PlainLoop(script, world, lambda: self._is_left_alone)
@@ -138,7 +138,7 @@ class Adoption:
             if not (self._are_steps_counted and self._may_have_run()):
                 return None
             may_communicate = "mpi4py" in sys.modules or self._may_import_hpctrain
-            self._are_steps_counted = self._meeting.attend(_SECONDS_FOR_FIRST_STEP if may_communicate else inf)
+            self._are_steps_counted = self._roll_call.attend(_SECONDS_FOR_FIRST_STEP if may_communicate else inf)
             if not self._are_steps_counted:
                 if self._world.group.rank == 0:
                     say("hpctrain: not all ranks have called optimizer.step(), so no step is counted", file=sys.stderr)
@@ -150,8 +150,8 @@ class Adoption:
         if not self._may_have_run():
             return None
         if self._run is None:
-            self._meeting.attend()
-            self._meeting.close()
+            self._roll_call.attend()
+            self._roll_call.close()
             self._run = AdoptedRun(self._script.name)
             self._run.step_parts.sees_messages = not self._may_import_hpctrain
             self._loop.hand_over_requests(self._run)

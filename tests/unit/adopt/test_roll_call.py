@@ -6,7 +6,7 @@ from math import inf
 import pytest
 from support.threads_world import run
 
-from hpctrain.adopt.meeting import Meeting
+from hpctrain.adopt.roll_call import RollCall
 
 
 @pytest.mark.parametrize("late", [0, 2])
@@ -15,11 +15,11 @@ def test_all_ranks_agree(late, seconds):
     answers = {}
 
     def attend(comm):
-        meeting = Meeting(comm)
+        roll_call = RollCall(comm)
         while comm.rank == late and seconds < inf and len(answers) < 2:  # as if it waited for their weights
             time.sleep(0.01)
-        answers[comm.rank] = meeting.attend(inf if comm.rank == late else seconds)
-        meeting.close()
+        answers[comm.rank] = roll_call.attend(inf if comm.rank == late else seconds)
+        roll_call.close()
 
     run(3, attend)
     assert answers == dict.fromkeys(range(3), seconds == inf)

@@ -1,4 +1,4 @@
-"""`Meeting`: finds out whether all ranks have come to open the run, without hanging if some do not come.
+"""`RollCall`: finds out whether all ranks have come to open the run, without hanging if some do not come.
 
 In a parameter server only rank 0 calls `optimizer.step()`, while the others wait for its weights. So a rank may give up
 waiting. All ranks must then get the same answer, also those that come later, which takes a two-phase commit:
@@ -21,7 +21,7 @@ _ARRIVAL, _DECISION = 0, 1  # the tags of the two phases
 _LOOK_SECONDS = 0.002
 
 
-class Meeting:
+class RollCall:
     """All ranks make it together. Each attends and closes it once."""
 
     def __init__(self, comm: Communicator) -> None:
