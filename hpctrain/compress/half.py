@@ -1,6 +1,7 @@
 """16 bits for each number: IEEE half precision, and bfloat16.
 
     fp16    1 sign, 5 exponent, 10 mantissa bits    relative error 2**-11 from 6e-5 to 65504; absolute 3e-8 below
+                                                    above, up to 1.66e7, the error of bf16: see `Fp16`
     bf16    1 sign, 8 exponent,  7 mantissa bits    relative error 2**-8  over nearly all of float32's range
 
 Sums are never computed in 16 bits. As in a ring, each rank owns a block; it sums the parts received from all ranks in
@@ -29,16 +30,13 @@ import numpy as np
 
 from hpctrain.arrays.library import namespace_of, package_of
 from hpctrain.arrays.portable import astype, empty, reinterpret
-from hpctrain.base.notes import warn_caller, warning
 from hpctrain.compress.compressor import Collectives, Compressor, Numbers, Payload, Steps
 from hpctrain.layout.blocks import block_start, blocks, cyclic_blocks
 from hpctrain.layout.partners import circulant, prefers_ring
 
-_LARGEST = float(np.finfo(np.float16).max)
-_CLIPS = (
-    "parallel.compression=fp16 has clipped numbers at 65,504, the largest of float16. The rest is sent in later steps, "
-    "which changes the training: use parallel.compression=bf16, or scale the loss down"
-)
+_SIGN, _MAGNITUDE = -0x8000, 0x7FFF  # the bits of a word as an int16
+_INFINITY, _FIRST_SPARE, _NAN = 0x7C00, 0x7C01, 0x7FFF  # codes of a half
+_FIRST_LARGE = 0x4780  # 65,536 as a bfloat16
 _MOST_PEERS = 32  # up to this size each rank sends to all others, so that a number is only rounded twice
 _PIECE = 2**16  # numbers that are converted at a time: the temporary arrays of a conversion stay in a core's cache
 
@@ -123,34 +121,38 @@ class Half(Compressor):
 
 
 class Fp16(Half):
-    """IEEE half precision.
+    """IEEE half precision, with a wider range.
 
-    Finite numbers beyond 65504 become 65504: the rest stays in the residual, and is sent later. On the host, the first
-    such number gets a warning.
+    A half has 1,023 codes for NaN of each sign, and needs one. The others stand for the bfloat16 numbers from 65,536 to
+    16.6 million, so a large gradient is neither clipped nor late. A larger one becomes infinite, as does its step.
     """
 
-    _has_warned = False
-
     def words(self, values: Any) -> Any:
-        """The host only mends the numbers that overflow; it cannot ask a device whether there are any."""
-        if not isinstance(values, np.ndarray):
-            xp = namespace_of(values)
-            limited = xp.where(xp.isfinite(values), xp.clip(values, -_LARGEST, _LARGEST), values)
-            return reinterpret(astype(limited, "float16"), "uint16")
+        """The host looks for numbers that overflow; it cannot ask a device whether there are any."""
+        xp = namespace_of(values)
         with np.errstate(over="ignore"):
-            halves = values.astype(np.float16)
-        infinite = np.isinf(halves)
-        if infinite.any():
-            overflown = infinite & np.isfinite(values)
-            halves[overflown] = np.copysign(_LARGEST, halves[overflown])
-            if overflown.any() and not self._has_warned:
-                self._has_warned = True
-                warn_caller(warning("compression-clips", _CLIPS))
-        return halves.view(np.uint16)
+            halves = astype(values, "float16")
+            fits = xp.isfinite(halves)
+            if isinstance(values, np.ndarray) and fits.all():
+                return halves.view(np.uint16)
+            brain_words = reinterpret(Bf16().words(values), "int16")
+        offsets = (brain_words & _MAGNITUDE) - _FIRST_LARGE
+        codes = xp.where(offsets < _NAN - _FIRST_SPARE, offsets + _FIRST_SPARE, _INFINITY)
+        codes = xp.where(xp.isnan(halves), _NAN, codes) | (brain_words & _SIGN)
+        return reinterpret(xp.where(fits, reinterpret(halves, "int16"), codes), "uint16")
 
     def numbers(self, words: Any) -> Any:
         """Converts them."""
-        return astype(reinterpret(words, "float16"), "float32")
+        xp = namespace_of(words)
+        with np.errstate(invalid="ignore"):  # some spare codes are signalling NaNs
+            numbers = astype(reinterpret(words, "float16"), "float32")
+        if isinstance(words, np.ndarray) and not np.isnan(numbers).any():
+            return numbers
+        signed = reinterpret(words, "int16")
+        codes = signed & _MAGNITUDE
+        brain_words = (codes - (_FIRST_SPARE - _FIRST_LARGE)) | (signed & _SIGN)
+        large = Bf16().numbers(reinterpret(brain_words, "uint16"))
+        return xp.where((codes >= _FIRST_SPARE) & (codes < _NAN), large, numbers)
 
 
 class Bf16(Half):

@@ -33,7 +33,7 @@ OPTIONS: Mapping[str, Sequence[str]] = {
     "compression=int8": ["parallel.compression=int8"],
     "compression=sign": ["parallel.compression=sign"],
     "compression=top_k": ["parallel.compression=top_k"],
-    "compression=random_k": ["parallel.compression=random_k"],
+    "compression=random_k": ["parallel.compression=random_k", "parallel.compression_ratio=0.1"],
     "compression=powersgd": ["parallel.compression=powersgd"],
     "overlap": ["parallel.overlap=true"],
     "fragments=2": ["parallel.fragments=2"],

@@ -91,6 +91,8 @@ def _with(kept: Mapping[str, Any], record: JobRecord, plain: JobSource) -> JobSo
         if not missing_kind(name, lambda other: kept.get(other, plain.value(other)))
     }
     inherited = {name: value for name, value in useful.items() if name in record.before_choice}
+    if useful.get("parallel.compression") == "random_k":  # a new run may have to choose its ratio, but this one has
+        inherited |= {name: value for name, value in useful.items() if name == "parallel.compression_ratio"}
     if not any(name.startswith("task.") for name in plain.given):  # else the packaged job would be the start
         inherited |= {name: useful[name] for name in ("task.factory", "task.kind") if useful.get(name)}
     while True:  # an inherited kind of data or model removes other settings of the packaged job

@@ -8,8 +8,9 @@ from dataclasses import replace
 from typing import Any
 
 from hpctrain.collectives.group import Group
-from hpctrain.errors import InputError
+from hpctrain.errors import InputError, SettingsError
 from hpctrain.job.settings import Comm, Parallel, Training
+from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import Parts
 from hpctrain.parallel.checks.agreement import agree, describe
@@ -49,6 +50,8 @@ def build_plan(
     `notes`: for the user, about the model. `is_for_loop`, `parts`: see `Plan`.
     """
     parallel, training, comm, seed = settings
+    if parallel.compression == "random_k":
+        world.rank_group.each(lambda: _check_random_k(parallel, one_or_more(optimizer)))
     world.rank_group.each(lambda: agree(groups["data"], lambda: describe(model, one_or_more(optimizer))))
     plan = Plan.build(
         world,
@@ -67,6 +70,21 @@ def build_plan(
         verify_action=comm.verify_action,
     )
     return replace(plan, notes=(*plan.notes, *notes), is_for_loop=is_for_loop)
+
+
+def _check_random_k(parallel: Parallel, optimizers: Sequence[Any]) -> None:
+    """A gradient arrives 1 / ratio steps late, and momentum amplifies that error. No ratio is safe for all models."""
+    sends_gradients = parallel.strategy == "auto" or STRATEGY_FACTS[parallel.strategy].is_exact
+    if not sends_gradients or "compression_ratio" in parallel.model_fields_set:
+        return
+    for optimizer in filter(None, optimizers):
+        for options in getattr(optimizer, "param_groups", None) or [vars(optimizer)]:
+            if options.get("momentum") or options.get("beta1") or options.get("betas", (0,))[0]:
+                raise SettingsError(
+                    f"random_k sends each gradient only once in {1 / parallel.compression_ratio:.0f} steps by default, "
+                    f"and {type(optimizer).__name__} then learns badly or diverges, because it has momentum: choose "
+                    "parallel.compression_ratio, such as 0.25, or use parallel.compression=powersgd"
+                )
 
 
 def apply_plan(

@@ -384,7 +384,7 @@ class Parallel(Section):
         0.01,
         gt=0.0,
         le=1.0,
-        description="top_k, random_k: fraction of the numbers that is sent",
+        description="top_k, random_k: fraction of the numbers that is sent; random_k with momentum needs a value",
         effect=Effect.PARALLELISM,
         privacy=SAFE,
         used_with={"parallel.compression": ("top_k", "random_k")},

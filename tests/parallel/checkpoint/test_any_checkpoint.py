@@ -238,7 +238,8 @@ def test_compression_errors_of_nodes_are_kept_only_on_the_same_nodes(
 
     def run(name: str, placed: Group, steps: int, *, resumes: bool = False) -> tuple[str, tuple[str, ...]]:
         here = replace(world, group=placed, comm=placed.comm)
-        trainer = make_trainer(here, repository, folder / name, [f"parallel.compression={compression}"], steps)
+        ratio = ["parallel.compression_ratio=0.01"] if compression == "random_k" else []
+        trainer = make_trainer(here, repository, folder / name, [f"parallel.compression={compression}", *ratio], steps)
         notes = resume(trainer, read(saved, placed.comm)) if resumes else ()
         trainer.fit()
         with trainer.synchronizer.state.consensus():
@@ -291,6 +292,7 @@ def test_nodes_continue_with_the_compression_errors_of_single_ranks(
     """`random_k` is linear, so it does not matter who compresses. The third start finds the errors of nodes."""
     monkeypatch.setattr(os, "fsync", lambda file: None)
     comm, settings = world.group.comm, [f"parallel.{way}", "parallel.compression=random_k"]
+    settings.append("parallel.compression_ratio=0.01")
 
     def run(name: str, num_nodes: int, first: int, last: int) -> dict[str, np.ndarray]:
         placed = Group(SeveralNodes(comm.split(0, comm.rank), num_nodes))

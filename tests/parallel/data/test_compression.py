@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 
 import numpy as np
 import pytest
@@ -233,3 +234,15 @@ def is_owed_after_a_dropped_step(model: torch.nn.Module) -> bool:
     for name, its in owed().items():
         np.testing.assert_array_equal(its, before[name], err_msg=name)
     return any(its.any() for its in before.values())
+
+
+@pytest.mark.parametrize("kind", [partial(torch.optim.SGD, momentum=0.9), torch.optim.Adam])
+def test_random_k_has_no_default_ratio_with_momentum(group: Group, kind: Callable) -> None:
+    model = make_model()
+    with pytest.raises(hpctrain.SettingsError, match=r"choose parallel\.compression_ratio"):
+        hpctrain.distribute(model, kind(model.parameters(), lr=0.1), group=group, compression="random_k")
+    for settings in ({"compression_ratio": 0.01}, {"strategy": "gossip"}, {"strategy": "local_sgd"}):
+        model = make_model()
+        hpctrain.distribute(model, kind(model.parameters(), lr=0.1), group=group, compression="random_k", **settings)
+        hpctrain.close(model)
+    assert np.isfinite(weights(trained(group, 2, compression="random_k"))).all()  # plain SGD

@@ -127,7 +127,7 @@ def slow(*values):
             "parallel.strategy=gossip parallel.gossip=gradient_tracking",
             "parallel.strategy=diloco parallel.sync_every=3 model.kind=cnn",
             "parallel.compression=powersgd",
-            "parallel.compression=random_k model.engine=numpy",
+            "parallel.compression=random_k parallel.compression_ratio=0.01 model.engine=numpy",
             "parallel.strategy=central",
             "parallel.strategy=parameter_server",
             "parallel.pipeline={ranks} model.hidden=[12,12,12,12]",

@@ -38,20 +38,15 @@ def test_fp16_rounds_as_torch(values: np.ndarray) -> None:
     assert_equal_to_torch(Fp16(), values, torch.float16)
 
 
-def test_fp16_keeps_what_is_finite_finite_and_the_rest_as_it_is() -> None:
-    values = np.array([1e5, -1e5, 65519.9, 65520, np.inf, -np.inf, np.nan, 1e-9], np.float32)
-    expected = [65504, -65504, 65504, 65504, np.inf, -np.inf, np.nan, 0]
-    with pytest.warns(UserWarning, match="clipped numbers at 65,504"):
-        np.testing.assert_array_equal(decoded(Fp16(), values), np.array(expected, np.float32))
+def test_fp16_makes_only_huge_numbers_infinite() -> None:
+    values = np.array([65519.9, 65520, -1e5, 1.66e7, 1.67e7, -3e38, np.inf, -np.inf, np.nan, -np.nan, 1e-9], np.float32)
+    expected = [65504, 65536, -99840, 253 * 2**16, np.inf, -np.inf, np.inf, -np.inf, np.nan, np.nan, 0]
+    np.testing.assert_array_equal(decoded(Fp16(), values), np.array(expected, np.float32))
 
 
-def test_fp16_warns_once_and_only_of_numbers_that_it_clips(recwarn: pytest.WarningsRecorder) -> None:
-    compressor = Fp16()
-    compressor.words(np.array([65504, np.inf, np.nan], np.float32))
-    assert not recwarn
-    for _ in range(2):
-        compressor.words(np.array([1e5], np.float32))
-    assert len(recwarn) == 1
+@given(arrays(np.float32, 20, elements=st.floats(65520, 1.66e7, width=32)), st.sampled_from([1, -1]))
+def test_fp16_rounds_large_numbers_as_bf16(values: np.ndarray, sign: int) -> None:
+    np.testing.assert_array_equal(decoded(Fp16(), sign * values), decoded(Bf16(), sign * values))
 
 
 @given(arrays(np.float64, 20, elements=st.floats(-6e4, 6e4)))

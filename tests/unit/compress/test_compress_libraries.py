@@ -55,11 +55,11 @@ def test_what_is_not_finite_arrives_and_leaves_no_trace(convert: Any, name: str,
         feedback.skip_step()
 
 
-def test_fp16_keeps_what_overflows_for_later(convert: Any) -> None:
+def test_fp16_sends_large_numbers_at_once(convert: Any) -> None:
     gradient = np.array([1e5, -7e4, 1], "float32")
     feedback = feedback_for("fp16", gradient, convert)
     feedback.encode(convert(gradient))
-    assert feedback.state()["residual"].tolist() == [1e5 - 65504, 65504 - 7e4, 0]
+    assert feedback.state()["residual"].tolist() == [1e5 - 99840, 70144 - 7e4, 0]
 
 
 def test_random_k_does_not_decode_a_payload_of_another_step(convert: Any) -> None:
