@@ -121,6 +121,7 @@ _PARTS = "HPCTRAIN_PARTS"
 POLL_SECONDS = "HPCTRAIN_POLL_SECONDS"
 WARN_SECONDS = "HPCTRAIN_WARN_SECONDS"
 JOB_GPUS = "HPCTRAIN_JOB_HAS_GPUS"
+SHARED_SECRET = "HPCTRAIN_SECRET"
 RENDEZVOUS = "HPCTRAIN_RENDEZVOUS"
 GLOO_INTERFACE = "GLOO_SOCKET_IFNAME"
 _THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
@@ -275,6 +276,14 @@ def launch_name(launcher: Launcher, environ: Mapping[str, str] = os.environ) -> 
 def rendezvous_folder(environ: Mapping[str, str] = os.environ) -> str:
     """The user's choice of a folder in which ranks without MPI meet; empty if there is none."""
     return environ.get(RENDEZVOUS, "")
+
+
+def shared_secret(environ: Mapping[str, str] = os.environ) -> bytes:
+    """What the user has given to all ranks under torchrun; empty if there is none. Raises SettingsError."""
+    secret = os.fsencode(environ.get(SHARED_SECRET, ""))
+    if 0 < len(secret) < 32:
+        raise SettingsError(f"{SHARED_SECRET} must have at least 32 characters: `openssl rand -hex 32` prints a value")
+    return secret
 
 
 def torchrun_store(environ: Mapping[str, str] = os.environ) -> tuple[str, int, bool]:

@@ -93,9 +93,12 @@ def folder_of_launch(launcher: Launcher) -> PrivateFolder:
             f"without MPI, ranks meet in a folder, and {launcher.name} gives its launches no name for one: set "
             f"{RENDEZVOUS} to a folder that all nodes share and no other launch uses, or use hpctrain supervise"
         )
-    # Containers nearly always see the working directory, but often not the home.
-    default = Path.cwd() if os.access(".", os.W_OK) else Path.home()
-    return PrivateFolder(Path(parent or default).absolute() / f".hpctrain-rendezvous-{name}")
+    return PrivateFolder(Path(parent or default_parent()).absolute() / f".hpctrain-rendezvous-{name}")
+
+
+def default_parent() -> Path:
+    """Containers nearly always see the working directory, but often not the home."""
+    return Path.cwd() if os.access(".", os.W_OK) else Path.home()
 
 
 class Rendezvous:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import ctypes
+import hmac
 import secrets
 import socket
 import sys
@@ -21,7 +22,15 @@ from hpctrain.comm.gloo.torch_exits import RankExits
 from hpctrain.comm.gloo.torch_mailbox import GlooMailbox
 from hpctrain.comm.host_addresses import interface_addresses, kernel_id, name_is_reachable, network_id
 from hpctrain.errors import CommunicationError, EnvironmentProblem, HpctrainError
-from hpctrain.launch.environment import GLOO_INTERFACE, Launcher, gloo_interface, gloo_variables, torchrun_store
+from hpctrain.launch.environment import (
+    GLOO_INTERFACE,
+    Launcher,
+    gloo_interface,
+    gloo_variables,
+    shared_secret,
+    torchrun_store,
+)
+from hpctrain.launch.open_store import SignedEntries, agreed_folder
 from hpctrain.launch.rendezvous import Entries, Rendezvous, folder_of_launch
 from hpctrain.launch.supervision import tell_failure
 from hpctrain.launch.watchdog import watchdog_of_process
@@ -39,7 +48,7 @@ class _RankPlace(NamedTuple):
     Attributes:
         interface: its choice for a job on several hosts; empty: that of its host name.
         problem: why it has none.
-        secret: all ranks use that of rank 0.
+        secret: all ranks use that of rank 0, together with the user's if strangers can read the entries.
     """
 
     host: str
@@ -108,7 +117,16 @@ def gloo_world(launcher: Launcher, stop_after: float) -> GlooCommunicator:
 def _connect(launcher: Launcher, stop_after: float) -> GlooCommunicator:
     rank, size = launcher.rank, launcher.size
     assert size, "the caller has checked it"
-    entries: Entries = _TorchrunEntries(rank) if launcher.name == "torchrun" else folder_of_launch(launcher)
+    entries: Entries
+    store_of_torchrun, users_secret = None, b""
+    if launcher.name != "torchrun":
+        entries = folder_of_launch(launcher)
+    else:
+        store_of_torchrun, users_secret = _TorchrunEntries(rank), shared_secret()
+        if users_secret:
+            entries = SignedEntries(store_of_torchrun, users_secret)
+        else:
+            entries = agreed_folder(store_of_torchrun, launcher, stop_after)
     rendezvous = Rendezvous(entries, launcher, stop_after)
     places = [_RankPlace(*fields) for fields in rendezvous.gather(_own_place())]
     stores = [_GatheringStore(rendezvous) for _ in range(NUM_GROUPS)]
@@ -119,7 +137,7 @@ def _connect(launcher: Launcher, stop_after: float) -> GlooCommunicator:
             raise EnvironmentProblem(
                 f"{launcher.words} cannot connect to the others ({error}): check the firewall, and {_NAME_AN_INTERFACE}"
             ) from error
-    connections.authenticate(bytes.fromhex(places[0].secret), _TIMEOUT)
+    connections.authenticate(hmac.digest(users_secret, places[0].secret.encode(), "sha256"), _TIMEOUT)
     if rank == 0:
         entries.remove()
     exits = RankExits(connections, [place.host for place in places], before_abort=has_reported)
@@ -128,7 +146,7 @@ def _connect(launcher: Launcher, stop_after: float) -> GlooCommunicator:
     comm = GlooCommunicator(GlooProcess(mailbox, exits, nodes, torch.__version__.partition("+")[0]), range(size))
     # Never freed: in a forked process, Gloo's destructors would wait for threads that it lacks, and would take the
     # sockets out of the epoll set that it shares with its parent.
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object((comm, stores, entries)))
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object((comm, stores, store_of_torchrun)))
 
     def after_loss(loss: CommunicationError) -> None:
         watchdog_of_process(rank, size, None).report_loss(loss, comm)

@@ -101,7 +101,8 @@ def test_torchrun_trains_a_job_as_one_process_does(launch: Callable, tmp_path: P
 def test_a_script_has_a_process_group_of_its_own(launch: Callable, tmp_path: Path, when: str) -> None:
     (tmp_path / "own.py").write_text(OWN_GROUP)
     restarts = "--max-restarts=1" if when == "after" else "--max-restarts=0"
-    done = launch(*TORCHRUN, "--nproc-per-node=2", restarts, "own.py", when, cwd=tmp_path, timeout=SECONDS)
+    secret = {"HPCTRAIN_SECRET": "0123456789abcdef" * 2} if when == "after" else {}  # they meet in torchrun's store
+    done = launch(*TORCHRUN, "--nproc-per-node=2", restarts, "own.py", when, cwd=tmp_path, env=secret, timeout=SECONDS)
     assert (done.returncode, done.stdout.count("done")) == (0, 2)
     assert ("ValueError: the first attempt fails" in done.stderr) == (when == "after")
 
