@@ -86,6 +86,15 @@ def _to_format_2(stored: Mapping[str, Any]) -> dict[str, Any]:
     if data.pop("legacy_partition", False):
         differences[LOST_PARTITION] = MIXED_ROWS
 
+    # The validation data of a task counted as public.
+    privacy = content.get("privacy", {})
+    if content.get("task", {}).get("factory") and (privacy.get("noise") or privacy.get("epsilon")):
+        privacy["public_holdout"] = True
+
+    # False was the default, and no choice. The run's own files stay as they are with "auto" too.
+    if content["run"].get("private") is False:
+        content["run"]["private"] = "auto"
+
     # The defaults that run.compat changed are among the recorded settings. From 0.3 on, it did no more to a run.
     compat = content["run"].pop("compat", "")
     if compat in ("0.1", "0.2"):

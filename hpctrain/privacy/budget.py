@@ -19,6 +19,10 @@ from hpctrain.privacy.keystream import poisson_sample
 from hpctrain.privacy.ledger import Ledger, LedgerFiles, check_format
 
 _AGAIN = "start again in another directory"
+_LOST_STEPS = (
+    "set privacy.lost_steps to the number of steps that it made after the checkpoint, or to 0 if nobody has seen "
+    "weights or metrics of these steps"
+)
 
 
 class PrivacyBudget:
@@ -41,8 +45,13 @@ class PrivacyBudget:
         note: Callable[[str], None],
         *,
         continues: bool,
+        is_branch: bool = False,
     ) -> None:
-        """`continues`: whether earlier steps in the directory are those of this run. Raises InputError."""
+        """Raises InputError.
+
+        `continues`: whether earlier steps in the directory are those of this run. `is_branch`: whether the checkpoint
+        is that of another run, which has its own budget.
+        """
         self.settings, self._files, self._ranks, self._note = settings, files, ranks, note
         saved = (checkpoint_state or {}).get("privacy", {})
         if checkpoint_state is not None:
@@ -56,8 +65,14 @@ class PrivacyBudget:
         self._is_test = bool(settings.test_key or saved.get("has_test_key") or self.ledger.content.get("has_test_key"))
         self.ledger.content["has_test_key"] = self._is_test
         self._is_written = False
+        self._num_assumed = 0  # lost steps of which the user has not given the number
         self._most = inf  # the epsilon at the end of the plan
-        if saved and self.ledger.is_new:
+        self._is_first_start = not saved and self.ledger.is_new
+        # A checkpoint that lacks the planned length of its run allows no bound of the lost steps.
+        has_lost_ledger = bool(saved) and self.ledger.is_new and not is_branch
+        can_count = "total_steps" in saved or settings.lost_steps != "auto"
+        self._before_loss = saved if has_lost_ledger and can_count else {}
+        if saved and self.ledger.is_new and not self._before_loss:
             note(
                 warning(
                     "privacy-uncounted",
@@ -96,6 +111,12 @@ class PrivacyBudget:
                 f"the privacy budget of this run is for {self._num_samples:,} samples in batches of "
                 f"{self.batch_size:,}, not for {num_samples:,} in batches of {batch_size:,}: restore them, or {_AGAIN}"
             )
+        delta = self.settings.delta
+        if delta * num_samples >= 1 and self._is_first_start and "delta" not in self.settings.model_fields_set:
+            raise SettingsError(
+                f"the default privacy.delta={delta:g} would let whole samples leak, because it is not below "
+                f"1/{num_samples:,}: set privacy.delta=1e-{len(str(num_samples))} or less"
+            )
         self._num_samples, self.batch_size = self.ledger.content["sampling"] = sampling
 
     def set_program(self, program: str, initial_weights: str, *, may_replay: bool) -> None:
@@ -110,6 +131,8 @@ class PrivacyBudget:
     def plan(self, total_steps: int) -> None:
         """Choose the noise for a run of this length; 0: it is not known. Raises SettingsError."""
         settings, self.total_steps = self.settings, total_steps
+        if self._before_loss:
+            self._count_lost_steps()
         self.noise, self._most = self._of_rank_0(self._planned)
         end = f": epsilon {self._most:.4g} at delta {settings.delta:g} after {total_steps:,} steps" * bool(total_steps)
         self._note(
@@ -122,6 +145,26 @@ class PrivacyBudget:
                     "privacy-delta",
                     f"privacy.delta={settings.delta:g} lets whole samples leak: keep it below 1/{self._num_samples}",
                 )
+            )
+
+    def _count_lost_steps(self) -> None:
+        """The run may have gone on after its checkpoint, and released results of these steps, before it was lost."""
+        saved, number = self._before_loss, self.settings.lost_steps
+        if number == "auto":
+            if not (end := max(saved["total_steps"], self.total_steps)):
+                error = SettingsError(
+                    f"{self._files.key} is lost, and the run has no planned length that limits its steps: {_LOST_STEPS}"
+                )
+                error.is_everywhere = True
+                raise error
+            number = max(end - saved["next_step"], 0)
+            self._num_assumed = number
+        self.ledger.add_lost_steps(number, saved["noise"])
+        self._before_loss = {}
+        if self._num_assumed:
+            self._note(
+                f"privacy: {self._files.key} is lost, so epsilon also counts all {number:,} steps that the run may "
+                "have made after its checkpoint; privacy.lost_steps gives their real number"
             )
 
     def _planned(self) -> tuple[float, float]:
@@ -138,6 +181,11 @@ class PrivacyBudget:
         if not self.settings.noise:
             noise = inf if is_used_up(budget, spent) else accountant.find_noise(budget, history_with, noise or 1.0)
         most = accountant.epsilon(history_with(noise)) if noise < inf else inf
+        if budget and most > budget and self._num_assumed:
+            raise SettingsError(
+                f"{self._files.key} is lost, and privacy.epsilon={budget:g} is used up if the run has made all "
+                f"{self._num_assumed:,} steps after its checkpoint: {_LOST_STEPS}"
+            )
         if budget and most > budget:
             needed = f"; with privacy.noise={noise:g} they would reach {most:.4g}" * (noise < inf)
             num_new = self.total_steps - self.ledger.first_new_step
@@ -202,7 +250,7 @@ class PrivacyBudget:
         """The entry `privacy` of a checkpoint, which the journal on the disk then covers."""
         if self._is_written and not self._ranks.rank:
             self._files.append(b"", sync=True)
-        return {**self._spent(self.epsilon), **self.ledger.state()}
+        return {**self._spent(self.epsilon), **self.ledger.state(), "total_steps": self.total_steps}
 
 
 def _check_continued(settings: Privacy, saved: Mapping[str, Any]) -> None:

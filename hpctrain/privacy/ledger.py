@@ -63,8 +63,8 @@ class LedgerFiles:
             raise DataError(f"{error.filename} cannot be read: {error.strerror}") from None
         except (ValueError, KeyError, TypeError, ArithmeticError, RecursionError):
             raise DataError(
-                f"{self.key} or {self.steps.name} is damaged: remove both to continue with the budget of the "
-                "checkpoint, which does not count later steps"
+                f"{self.key} or {self.steps.name} is damaged: remove both, and give the number of steps that the run "
+                "has made after its checkpoint as privacy.lost_steps"
             ) from None
         return content, entries
 
@@ -160,6 +160,12 @@ class Ledger:
         ids = [start["id"] for start in self.content["starts"]]
         steps = self._entries[["start", "noise"]].tolist()
         return Counter((ids[start], noise) for start, noise in steps if ids[start] != self.content["id"])
+
+    def add_lost_steps(self, number: int, noise: float) -> None:
+        """Count steps of an earlier start that no file knows any more."""
+        if number:
+            self._spent[f"before {self._start['id']}", noise] += number
+            self.content["spent"] = self.state()["spent"]
 
     def exclude_format_1(self) -> None:
         """Replay none of the steps that were recorded in that format."""

@@ -11,9 +11,13 @@ from hpctrain.job.settings import Job
 from hpctrain.services.private.private_run import budget_of
 from hpctrain.services.private.torch_private_start import start_dp_sgd
 from hpctrain.train.resume import check_data
+from hpctrain.train.tasks.torch_task_data import TaskData
+from hpctrain.train.tasks.torch_task_rates import SchedulerSteps
 from hpctrain.train.tasks.torch_task_stream import TaskStream
-from hpctrain.train.torch_private_records import check_records, is_held_out
+from hpctrain.train.torch_private_records import check_records, is_held_out, is_split_off
 from hpctrain.train.trainer import Trainer
+
+_DECLARE_PUBLIC = "set privacy.public_holdout=true if they need no protection"
 
 
 def make_private(trainer: Trainer, job: Job) -> None:
@@ -24,7 +28,10 @@ def make_private(trainer: Trainer, job: Job) -> None:
     if not job.task.factory and job.data.source not in INCLUDED_SOURCES:
         check_records(data, job.data.source, job.predicts, run.session.world.ranks)
         if is_held_out(data) and not job.privacy.public_holdout:
-            _omit_evaluations(trainer)
+            advice = f"give public data as data.test_path, or {_DECLARE_PUBLIC}"
+            _protect_holdout(trainer, "the records of data.test_fraction", advice)
+    elif job.task.factory and isinstance(data, TaskData) and data.test and not job.privacy.public_holdout:
+        _protect_holdout(trainer, "the task's validation data", _DECLARE_PUBLIC, is_evaluated=not is_split_off(data))
     budget.set_sampling(len(data.train), trainer.batch_size)
     has_same_data = job.data.changed == "refuse"
     if has_same_data:
@@ -65,19 +72,22 @@ def make_private(trainer: Trainer, job: Job) -> None:
         )
 
 
-def _omit_evaluations(trainer: Trainer) -> None:
-    advice = "give public data as data.test_path, or set privacy.public_holdout=true if they need no protection"
+def _protect_holdout(trainer: Trainer, records: str, advice: str, *, is_evaluated: bool = False) -> None:
+    """Metrics have no noise, so they must not reach the weights, nor the choice among checkpoints."""
+    schedulers = [callback for callback in trainer.callbacks if isinstance(callback, SchedulerSteps)]
     steered = {
         "checkpoint.keep_best": trainer.monitor.best,
         "training.early_stopping": trainer.training.early_stopping,
         "schedule.name=plateau": trainer.schedule.name == "plateau",
+        "ReduceLROnPlateau": any(scheduler.follows_validation for scheduler in schedulers),
     }
     for name, is_used in steered.items():
         if is_used:
-            raise SettingsError(f"{name} needs exact metrics of held-out records, which are private: {advice}")
-    trainer.state = {name: value for name, value in trainer.state.items() if name != "test_data"}  # their checksum
-    trainer.test_loader = lambda _: None
-    trainer.run.note(f"privacy: the records of data.test_fraction are neither learned nor evaluated: {advice}")
+            raise SettingsError(f"{name} needs exact metrics of {records}, which count as private: {advice}")
+    if not is_evaluated:
+        trainer.state = {name: value for name, value in trainer.state.items() if name != "test_data"}  # their checksum
+        trainer.test_loader = lambda _: None
+        trainer.run.note(f"privacy: {records} are neither learned nor evaluated: {advice}")
 
 
 def _settings_of_gradients(job: Job) -> dict[str, Any]:

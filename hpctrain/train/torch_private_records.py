@@ -22,6 +22,7 @@ from hpctrain.layout.rank_group import RankGroup
 from hpctrain.train.task import class_names_of
 from hpctrain.train.task_kind import kind_of
 from hpctrain.train.tasks.torch_task_data import TaskData
+from hpctrain.train.tasks.torch_task_stream import TaskStream
 
 _READ_AT_ONCE = 256  # samples
 _FRACTION = "a target that is no whole number"
@@ -36,6 +37,17 @@ def is_held_out(data: Any) -> bool:
     if isinstance(data, OpenedData):
         return data.test is not None and not data.has_test_source
     return isinstance(data.train.reader.dataset, Subset)
+
+
+def is_split_off(data: TaskData) -> bool:
+    """Whether a user's task validates on a part of the data set from which it trains, as after `random_split`."""
+    match [
+        samples.reader.dataset for samples in (data.train, data.test) if samples and not isinstance(samples, TaskStream)
+    ]:
+        case [Subset() as train, Subset() as test]:
+            return train.dataset is test.dataset
+        case _:
+            return False
 
 
 def check_records(data: Any, source: str, predicts: str, ranks: RankGroup) -> None:

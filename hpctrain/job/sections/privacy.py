@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
-from hpctrain.job.sections.facts import SAFE, Effect, setting
-from hpctrain.job.sections.section import Section
+from pydantic import Field
+
+from hpctrain.job.sections.facts import SAFE, Effect, Trait, setting
+from hpctrain.job.sections.section import Section, Words
 
 
 class Privacy(Section):
@@ -31,7 +33,7 @@ class Privacy(Section):
         1e-5,
         gt=0.0,
         lt=1.0,
-        description="of the (epsilon, delta) guarantee; well below 1 / samples",
+        description="of the (epsilon, delta) guarantee; well below 1 / samples; 100,000 samples or more need a value",
         effect=Effect.TRAINING,
         privacy=SAFE,
     )
@@ -52,9 +54,20 @@ class Privacy(Section):
         effect=Effect.TRAINING,
         privacy=SAFE,
     )
+    lost_steps: Annotated[
+        Literal["auto"] | Annotated[int, Field(ge=0, le=10**12)], Words('"auto", or a whole number, at least 0')
+    ] = setting(
+        "auto",
+        description="a run that has lost its ledger, as after a restore: the steps that it made after the checkpoint; "
+        "auto: all steps up to its end",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        traits=Trait.ONE_START,
+    )
     public_holdout: bool = setting(
         False,
-        description="evaluate on the records that data.test_fraction holds out, which are then not protected",
+        description="the records of data.test_fraction, or a task's validation data, need no protection: they are "
+        "evaluated, and may steer the training",
         effect=Effect.TRAINING,
         privacy=SAFE,
     )

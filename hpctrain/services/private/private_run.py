@@ -24,7 +24,10 @@ class PrivateRun(Service):
         files = LedgerFiles(*run.run_dir.privacy, run.run_dir.key)
         state = run.checkpoint.state if run.checkpoint else None
         ranks, continues = run.session.world.ranks, run.settings.run.resume != "no"
-        self._budget = PrivacyBudget(run.settings.privacy, files, state, ranks, run.note, continues=continues)
+        is_branch = not run.loaded.start.keeps_history
+        self._budget = PrivacyBudget(
+            run.settings.privacy, files, state, ranks, run.note, continues=continues, is_branch=is_branch
+        )
         run.privacy = self._budget
 
     def state(self) -> CheckpointState:

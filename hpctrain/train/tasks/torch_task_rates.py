@@ -75,6 +75,11 @@ class SchedulerSteps(Callback):
         self._first_rates = [float(group["lr"]) for group in groups_with_rate(optimizer)]
         self._first_states = _checksum([scheduler.state_dict() for scheduler in schedulers])
 
+    @property
+    def follows_validation(self) -> bool:
+        """Whether the validation loss decides a rate."""
+        return bool(self._plateaus)
+
     def on_step(self, run: Run, model: Any, metrics: Mapping[str, float]) -> None:
         """Except for those that need a metric."""
         for scheduler in self._schedulers:

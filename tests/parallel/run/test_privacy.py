@@ -11,7 +11,7 @@ import pytest
 import torch
 from support.tiny_pretrained import save_model, texts, write_jsonl
 from torch import nn
-from torch.utils.data import TensorDataset
+from torch.utils.data import Subset, TensorDataset
 
 import hpctrain
 from hpctrain.errors import DataError, ModelError, SettingsError
@@ -157,6 +157,55 @@ def test_a_task_is_not_divided_by_the_weights_of_its_batch(group, folder, batch_
     result = hpctrain.fit(Weighted(), *QUIET, *FIXED, *length, "training.dtype=float64", f"run.dir={folder}")
     hpctrain.close(result.model)
     torch.testing.assert_close(flat(result.model), plain_dp_sgd(model_with(), batch_size), rtol=0, atol=1e-12)
+
+
+class OnPlateau(Weighted):
+    def schedule(self, optimizer, total_steps):
+        return torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
+
+
+class SplitOff(Weighted):
+    def datasets(self):
+        return Subset(DATA, range(16)), Subset(DATA, range(16, 24))
+
+
+def final_of(task, folder, *settings):
+    length = "training.batch_size=8", "training.max_steps=1", "training.dtype=float64"
+    result = hpctrain.fit(task(), *QUIET, *FIXED, *length, f"run.dir={folder}", *settings)
+    hpctrain.close(result.model)
+    return result.summary["final"]
+
+
+@pytest.mark.parametrize(
+    ("task", "settings"),
+    [
+        slow(Weighted, ["checkpoint.keep_best=loss"]),
+        slow(Weighted, ["training.early_stopping.patience=2"]),
+        slow(Weighted, ["schedule.name=plateau"]),
+        slow(OnPlateau, []),
+    ],
+)
+def test_only_public_validation_data_steer_a_task(group, folder, task, settings):
+    with pytest.raises(SettingsError, match=r"task's validation data.* set privacy\.public_holdout=true"):
+        final_of(task, folder / "refused", *settings)
+    assert "test_loss" in final_of(task, folder / "public", *settings, "privacy.public_holdout=true")
+
+
+@pytest.mark.slow
+def test_a_task_does_not_evaluate_a_part_of_its_private_data_set(group, folder):
+    assert final_of(SplitOff, folder / "private") == {}
+    assert "test_loss" in final_of(SplitOff, folder / "public", "privacy.public_holdout=true")
+    assert "test_loss" in final_of(Weighted, folder / "apart")
+
+
+@pytest.mark.slow
+def test_a_restored_run_counts_the_steps_that_its_backup_lacks(group, folder, on_ranks):
+    settings = *FIXED, "data.normalize=none", "model.kind=mlp", "schedule.name=constant"
+    job(folder / "run", *settings, f"checkpoint.backup={folder / 'backup'}", "training.max_steps=2")
+    job(folder / "run", *settings, 'checkpoint.backup=""', "training.max_steps=5")
+    group.rank_group.once(lambda: shutil.rmtree(folder / "run"))
+    summary, _ = job(folder / "run", *settings, f"checkpoint.backup={folder / 'backup'}", "training.max_steps=5")
+    assert summary["privacy"]["steps"] == 2 + 3 + 3
 
 
 @pytest.mark.parametrize(

@@ -25,12 +25,13 @@ from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.set_aside import set_aside
 
 
-def start(folder, state=None, total=10, program="first", weights="initial", **settings):
+def start(folder, state=None, total=10, program="first", weights="initial", samples=500, is_branch=False, **settings):
     folder.mkdir(exist_ok=True)
     files, ranks = LedgerFiles(folder / "privacy.key", folder / "privacy.steps"), RankGroup(0, 1, lambda x: [x])
     saved = state and json.loads(json.dumps({"privacy": state}))
-    budget = PrivacyBudget(Privacy(**settings or {"noise": 1.5}), files, saved, ranks, print, continues=True)
-    budget.set_sampling(500, 20)
+    privacy = Privacy(**settings or {"noise": 1.5})
+    budget = PrivacyBudget(privacy, files, saved, ranks, print, continues=True, is_branch=is_branch)
+    budget.set_sampling(samples, 20)
     budget.set_program(program, weights, may_replay=True)
     budget.plan(total)
     return budget
@@ -119,7 +120,7 @@ def test_each_noise_counts_once_after_kills_roll_backs_branches_copies_and_resto
             known[tmp_path / str(number)] = known[folder] if move == "copy" else set()
             folder = tmp_path / str(number)
         (state, key, counted), program = draw.choice(checkpoints), draw.choice(["first", "first", "other"])
-        budget = start(folder, state, 500, program)
+        budget = start(folder, state, 500, program, noise=1.5, lost_steps=0)
         counted = counted | known[folder]
         for _ in range(draw.randrange(5)):
             gradient = random.Random(key + program).random()
@@ -136,7 +137,7 @@ def test_copies_of_a_run_share_the_past_but_no_new_noise(tmp_path):
     first = start(tmp_path / "run")
     steps(first, 3)
     shutil.copytree(tmp_path / "run", tmp_path / "copy")
-    others = [start(tmp_path / name, first.state()) for name in ("run", "copy", "only the checkpoint")]
+    others = [start(tmp_path / name, first.state(), is_branch=name == "branch") for name in ("run", "copy", "branch")]
     assert len({steps(budget, 1)[0][1] for budget in others}) == 3
     assert [budget.ledger.history for budget in others] == [{1.5: 4}] * 3
 
@@ -233,3 +234,54 @@ def test_a_setting_that_is_not_classified_is_refused(monkeypatch):
 def test_a_clipping_norm_alone_is_refused():
     with pytest.raises(SettingsError, match="alone does not make training private"):
         load_job(None, ["privacy.clip_norm=2"])
+
+
+def test_the_default_delta_is_refused_only_for_a_new_run_that_it_would_not_protect(tmp_path):
+    with pytest.raises(SettingsError, match=r"set privacy\.delta=1e-6 or less"):
+        start(tmp_path, samples=160_000)
+    assert start(tmp_path, samples=99_999).summary()["delta"] == 1e-5
+    chosen = start(tmp_path, samples=160_000, noise=1.5, delta=1e-5)
+    steps(chosen, 1)
+    for state in (None, chosen.state()):  # a resume does not repeat a value that equals the default
+        assert start(tmp_path, state, samples=160_000).summary()["delta"] == 1e-5
+
+
+@pytest.mark.parametrize(
+    ("made", "again", "num_lost"),
+    [
+        (3, {}, 7),
+        (3, {"total": 5}, 7),
+        (3, {"total": 12}, 9),
+        (3, {"noise": 1.5, "lost_steps": 2}, 2),
+        (3, {"noise": 1.5, "lost_steps": 0}, 0),
+        (3, {"is_branch": True}, 0),
+        (10, {}, 0),
+    ],
+)
+def test_a_restored_run_counts_the_steps_that_it_may_have_made(tmp_path, made, again, num_lost):
+    steps(first := start(tmp_path / "lost"), made)
+    steps(restored := start(tmp_path / "restored", first.state(), **again), 1)
+    assert restored.ledger.history == {1.5: made + num_lost + 1}
+    for state in (first.state(), restored.state()):  # they are counted once
+        assert start(tmp_path / "restored", state, **again).ledger.history == restored.ledger.history
+
+
+def test_a_restored_run_needs_the_number_of_lost_steps_to_stay_within_its_budget(tmp_path):
+    steps(first := start(tmp_path / "lost", epsilon=1), 3)
+    with pytest.raises(SettingsError, match=r"made all 7 steps after its checkpoint: set privacy\.lost_steps"):
+        start(tmp_path / "restored", first.state(), epsilon=1)
+    steps(restored := start(tmp_path / "restored", first.state(), epsilon=1, lost_steps=2), 7)
+    assert restored.summary()["steps"] == 12
+    assert restored.summary()["epsilon"] == pytest.approx(0.999, abs=0.001)
+
+
+def test_a_restored_run_without_a_length_needs_that_number_too(tmp_path):
+    steps(first := start(tmp_path / "lost", total=0), 3)
+    with pytest.raises(SettingsError, match=r"no planned length .* set privacy\.lost_steps"):
+        start(tmp_path / "restored", first.state(), total=0)
+
+
+def test_a_stored_checkpoint_without_its_ledger_resumes(tmp_path):
+    state, _ = json.loads(Path(__file__).with_name("ledger_format_2").joinpath("expected.json").read_text())
+    assert start(tmp_path, state).ledger.history == {1.5: 2}
+    assert start(tmp_path, state, noise=1.5, lost_steps=3).ledger.history == {1.5: 5}

@@ -221,3 +221,16 @@ def test_a_task_and_another_job_do_not_continue_each_other(before: str, now: str
     recorded(before)
     with pytest.raises(SettingsError, match=r"cannot continue: .*training.initial_weights"):
         continued(now)
+
+
+@pytest.mark.parametrize(("version", "is_public"), [(1, True), (2, False)])
+def test_a_private_task_keeps_steering_by_its_validation_data_if_its_release_did(version: int, is_public: bool) -> None:
+    Path("rain.py").touch()
+    recorded("privacy.noise=1 task.factory=rain:Rain")
+    Path("run/job.json").write_text(Path("run/job.json").read_text().replace('"format": 2', f'"format": {version}'))
+    assert continued().privacy.public_holdout == is_public
+
+
+def test_a_run_with_random_k_has_chosen_its_ratio() -> None:
+    recorded("parallel.compression=random_k")
+    assert continued().parallel.model_dump(exclude_unset=True)["compression_ratio"] == 0.01
