@@ -108,10 +108,9 @@ def _write(comparison: Comparison, out: Path, *, as_means: bool) -> None:
     else:
         text = comparison.means_csv() if as_means else comparison.runs_csv()
     out.parent.mkdir(parents=True, exist_ok=True)
-    with comparison.access.umask():
+    with comparison.access.umask(out.parent):
         write_whole(out, text.encode())
-    if comparison.access:
-        comparison.access.restrict(out)
+    comparison.access.restrict(out)
 
 
 if __name__ == "__main__":

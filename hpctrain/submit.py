@@ -18,6 +18,7 @@ from hpctrain.doctor.job import as_doctor_job, run_doctor_job, with_sizes
 from hpctrain.errors import EnvironmentProblem, InputError
 from hpctrain.job.arguments import Parser, count, positive, reporting_errors
 from hpctrain.job.command_line import parse, refuse_credentials
+from hpctrain.job.data_access import kept_access, new_access
 from hpctrain.job.load import job_of
 from hpctrain.job.settings import Job
 from hpctrain.launch.directory_lock import LOCK
@@ -28,6 +29,7 @@ from hpctrain.run.start.load import load_continued
 from hpctrain.run.start.request import Command, StartRequest
 from hpctrain.run.start.search import RunSearch
 from hpctrain.run_dir.run_dir import RUNS, RunDir
+from hpctrain.security.access import Access
 from hpctrain.slurm import queue
 from hpctrain.slurm.account import Account
 from hpctrain.slurm.container import check_image, folders_to_bind, named_paths, texts_in
@@ -104,7 +106,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if batch.chain > 1:
             _warn(f"this is the first of {batch.chain} jobs; the others follow by --dependency=afterany")
         return 0
-    with batch.access.umask():  # Slurm creates the log with that of sbatch
+    with batch.access.umask():
         if given.doctor:
             return run_doctor_job(lambda: enqueue(batch, site, script), site.poll_seconds, given.follow)
         project = ProjectFiles(batch, site.setup, texts_in([job.task.model_dump(), job.model.model_dump()]))
@@ -228,7 +230,7 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
         restarts=given.restarts,
         standby=given.standby,
         chain=given.chain,
-        access=job.run.access,
+        access=_access_of(job),
     )
     batch = with_gpus_and_ranks(
         batch, site, given.gpus_per_node, job.parallel, needs_gpus=job.needs_gpus, cpu_setting=job.cpu_setting
@@ -314,6 +316,14 @@ def _job(
     else:
         job = load_continued(file, settings if request.checkpoint else [*settings, "run.resume=no"], by_mpi=True).job
     return job.model_copy(update={"run": job.run.model_copy(update={"dir": directory})})
+
+
+def _access_of(job: Job) -> Access:
+    """The log of a resumed run is as open as that run."""
+    run_dir = RunDir(Path(job.run.dir))
+    if job.run.dir and run_dir.job.exists() and run_dir.has_checkpoint:
+        return kept_access(job, [run_dir.path, run_dir.job])
+    return new_access(job)
 
 
 def _newest_job_dir(request: StartRequest, runs: Path, element: str) -> str:

@@ -230,14 +230,15 @@ def _check_export_options(given: Namespace) -> None:
 def _export_pretrained(checkpoint: Checkpoint, folder: Path, given: Namespace) -> str:
     from hpctrain.checkpoint.weights import describe_weights
     from hpctrain.inference.settings import restored_job
-    from hpctrain.job.record import read_record
+    from hpctrain.launch.user_key import checkpoint_key
     from hpctrain.run_dir.moved_paths import with_present_paths
     from hpctrain.run_dir.run_dir import RunDir
 
     run_dir = RunDir(Path(str(checkpoint.path)).resolve().parents[1])
     if not run_dir.job.exists():
         raise InputError(f"{checkpoint.path} is not in its run directory, whose {run_dir.job.name} names the model")
-    record = with_present_paths(read_record(run_dir.job))
+    unlocked = RunDir(run_dir.path, checkpoint_key(Path(str(checkpoint.path)).parent, given.key_file))
+    record = with_present_paths(unlocked.authentic_record())
     if not record.job().has_task:
         raise InputError(f"--format pretrained needs a run with task.kind or a Task, unlike {run_dir.path}: omit it")
     if find_spec("torch") is None or find_spec("transformers") is None:

@@ -50,7 +50,7 @@ def write_forecasts(run: RestoredRun, given: argparse.Namespace, store: Forecast
         run.note(f"the starts are {axis.times.at(windows.start_rows).span_in_words()}")
     if num_left_out := len(np.setdiff1d(possible, windows.start_rows)):
         run.note(f"{count(num_left_out, 'start')} left out: the forcings end before the last of {windows.leads} leads")
-    access = run.job.run.access
+    access = run.access
     if run.keyring.is_run_encrypted:
         access = access or Access(private=True)
         run.note(f"the forecasts are not encrypted; only {access} can read them")

@@ -53,7 +53,7 @@ def _evaluate(given: argparse.Namespace, world: World) -> int:
     ranks = world.ranks
     run = RestoredRun(given, world)
     commands = commands_for(run, given)
-    access = run.job.run.access
+    access = run.access
     tell = partial(tell_supervisor, access, world.group.size // run.mesh.axes["data"])
     with closing(run), run.keyring.in_use(), access.umask():
         if given.out:
@@ -104,13 +104,14 @@ def _write(run: RestoredRun, evaluation: Evaluation, given: argparse.Namespace, 
         "ema": given.ema,
         "settings": [without_credentials(setting) for setting in given.settings if not setting.startswith(_OF_RANKS)],
     }
-    write_json(given.out, content)
     pictures = {_picture_beside(given.out, ending): draw for ending, draw in evaluation.pictures.items()}
-    for path, draw in pictures.items():
-        write_picture(path, draw, run.note)
+    with run.access.umask(given.out.parent):
+        write_json(given.out, content)
+        for path, draw in pictures.items():
+            write_picture(path, draw, run.note)
     written = [path for path in (given.out, *pictures) if path.exists()]
     for path in written:
-        run.job.run.access.restrict(path)
+        run.access.restrict(path)
     run.say("")
     run.say(f"written: {', '.join(map(str, written))}")
 

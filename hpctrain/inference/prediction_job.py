@@ -44,7 +44,7 @@ def write_predictions(
     kept = [*dict.fromkeys(name.strip() for names in given.keep for name in names.split(",") if name.strip())]
     with ExitStack() as stack:
         stack.enter_context(run.keyring.in_use())
-        access = run.job.run.access
+        access = run.access
         if not given.data:
             _check_outside(folder.path, "data.path", run.job.data.path)
             _check_outside(folder.path, "data.test_path", run.job.data.test_path)

@@ -27,6 +27,7 @@ from hpctrain.inference.file_inputs import open_unlabelled
 from hpctrain.inference.inputs import PredictionInputs
 from hpctrain.inference.settings import restored_job
 from hpctrain.inference.validation_inputs import ValidationInputs
+from hpctrain.job.data_access import result_access
 from hpctrain.job.describe import by_full_name
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.job.settings import Optimizer
@@ -60,6 +61,7 @@ class RestoredRun:
 
     Attributes:
         job: see `restored_job`.
+        access: to the scores and predictions.
         keyring: data must be opened while it is in use.
     """
 
@@ -87,6 +89,7 @@ class RestoredRun:
         if difference := self._record.differences.get(LOST_COMPAT):
             self._notes.append(difference)
         self.job = restored_job(self._record, given.settings, given.data)
+        self.access = ranks.once(lambda: result_access(self.job, [run_dir.path, run_dir.job], given.data))
         self.mesh = Plan.fit(self.job.parallel, world.group.size, world.group.topology.nodes)
         self._run = Run.of_job(world, RunSettings.of_job(self.job))
         if not (path or given.checkpoint):

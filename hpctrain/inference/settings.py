@@ -111,7 +111,9 @@ def restored_job(record: JobRecord, settings: Sequence[str], path: str) -> Job:
         raise SettingsError("data.missing is for tables and arrays, but this run has a task: omit it")
     if template := recorded.get("data.chat_template"):  # `inherit` drops it for plain text, whose lines may be prompts
         job = job.model_copy(update={"data": job.data.model_copy(update={"chat_template": template})})
-    access = {"private": record.access.private, "group": record.access.group}
+    access: dict[str, object] = {"private": record.access.private, "group": record.access.group}
+    if not record.access and ("run.private" in given.given or record.settings.get("run.private") is not False):
+        access["private"] = job.run.private
     return job.model_copy(update={"run": job.run.model_copy(update=access)})
 
 

@@ -5,6 +5,7 @@ origin    working_directory  that relative paths start from
           parallel           with parallel.strategy=auto, the settings of that section before the choice
           words              free options as they were on the command line: see `option_words.py`
           script             with `hpctrain.Run`, its file and arguments; the sections are then only those of a run
+          seal               of an encrypted run: see `security/record_seal.py`
 run, data, ...               every setting, by section
 """
 
@@ -54,7 +55,7 @@ class JobRecord:
     @property
     def access(self) -> Access:
         """To copies of the run. Where its group is not one of this user's, as on another site, they are private."""
-        access = Access(bool(self.settings.get("run.private")), str(self.settings.get("run.group", "")))
+        access = Access(self.settings.get("run.private") is True, str(self.settings.get("run.group", "")))
         try:
             _ = access.gid
         except SettingsError:

@@ -16,6 +16,7 @@ from hpctrain.security.cipher import SecretKey
 from hpctrain.security.data_folder import EncryptedFolder
 from hpctrain.security.keyring import Keyring
 from hpctrain.security.keys import WRAPPED_KEY, KeySource, read_wrapped, write_wrapped
+from hpctrain.security.record_seal import new_run_key
 
 
 def key_source(file: str | Path = "", command: str = "") -> KeySource:
@@ -117,7 +118,7 @@ def _own_key(run_dir: RunDir, settings: Checkpoint, source: KeySource) -> Secret
     if not (key := read_wrapped(run_dir.checkpoints, source)):
         if run_dir.has_checkpoint:
             raise _not_encrypted(run_dir.checkpoints)
-        write_wrapped(run_dir.checkpoints, key := SecretKey.new(), source)
+        write_wrapped(run_dir.checkpoints, key := new_run_key(), source)
     return key
 
 

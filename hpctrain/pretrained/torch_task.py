@@ -79,6 +79,7 @@ class PretrainedTask(IncludedTask):
     reads_images = False
     reads_records = True
     access = Access()  # that of its run
+    follows_data = True  # run.private=auto
     has_privacy = False  # whether its run has DP-SGD
     _is_scoring = False
     _findings = UNRECORDED  # what the run has recorded of the data that `_split` gets
@@ -156,7 +157,7 @@ class PretrainedTask(IncludedTask):
         if job.training.new_weights and not is_resumed:  # a new head takes new classes
             saved.pop("classes", None)
         task = cls(job.data, job.model, ranks, saved, is_resumed)
-        task.access = job.run.access
+        task.access, task.follows_data = job.run.access, job.run.private == "auto"
         task.has_privacy = job.privacy.is_on or (is_resumed and saved.get("has_privacy", False))
         task.choose_loss(job.training.loss, job.training.class_weights)
         return task

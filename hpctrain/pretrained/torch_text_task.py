@@ -38,6 +38,7 @@ from hpctrain.pretrained.torch_task import RECORDS_AT_ONCE, PretrainedTask
 from hpctrain.pretrained.unknown_tokens import UnknownTokens, unknown_notes
 from hpctrain.run.loading.torch_reader import in_whole_dataset
 from hpctrain.security.access import Access
+from hpctrain.security.readers import readers_of
 
 _DEFAULT_TOKENS = 1024
 _CHECKED_TOKENS = 7
@@ -316,7 +317,6 @@ class TextTask(PretrainedTask):
             key.append("a bare NA is null")
         inferred: list[str] = []
         has_fields = data.source not in ("text", "stdlib")
-        cache = self._cache
         share_data_keys((data.path, data.test_path), ranks)
 
         def corpus(path: str, held_out: str = "", *, is_learned: bool = False) -> Corpus:
@@ -336,7 +336,7 @@ class TextTask(PretrainedTask):
                 partial(self._blocks, by_line=by_line, note=inferred.append),
                 partial(encode, layout=layout),
                 key=[*key, *settings, asdict(layout)] if self._has_layouts else [*key, *settings],
-                cache=cache,
+                cache=self._cache_for(files),
                 ranks=ranks,
                 unused=self._unused,
                 counts=self._counts,
@@ -393,7 +393,18 @@ class TextTask(PretrainedTask):
             cache = self._ranks.once(lambda: writable_cache(default))
             if cache != default:
                 self.report.append(f"{default} is read-only, so tokens are cached in {cache}; see data.cache_dir")
-        return self._ranks.once(lambda: _private_cache(cache)) if self.access else cache
+        return cache
+
+    def _cache_for(self, files: Sequence[Place]) -> Path:
+        """The folder for the tokens of these files, which reveal their whole text. All ranks."""
+        cache = self._cache
+
+        def choose() -> Path:
+            local = (file for file in files if isinstance(file, Path))
+            is_closed = self.follows_data and self._data.source != "stdlib" and readers_of(local) is not None
+            return _private_cache(cache) if self.access or is_closed else cache
+
+        return self._ranks.once(choose)
 
     def _note_unused(self, path: str, corpus: Corpus) -> None:
         counts = Counter(corpus.unused)

@@ -10,6 +10,7 @@ from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError
 from hpctrain.job.arguments import Parser
 from hpctrain.job.command_line import parse
+from hpctrain.job.data_access import new_access
 from hpctrain.job.load import load_job
 from hpctrain.job.settings import Job
 from hpctrain.launch.environment import detect_launcher
@@ -62,7 +63,7 @@ def _preview(job: Job, out: Path | None) -> None:
     elif out is None and Keyring.current().cache_key():  # the run or its data are encrypted
         say("note: a sheet of the images would not be encrypted; --out FILE.png writes it nevertheless")
     else:
-        write_sheet(preview, out or Path("preview.png"), job.run.access)
+        write_sheet(preview, out or Path("preview.png"), new_access(job))
 
 
 if __name__ == "__main__":

@@ -48,6 +48,8 @@ from hpctrain.run_dir import settings_files
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.trust import notes_on_access
 from hpctrain.security.access import user_name
+from hpctrain.security.cipher import SecretKey
+from hpctrain.security.record_seal import check_seal
 from hpctrain.torch_support import kernels
 from hpctrain.version import __version__
 
@@ -114,7 +116,7 @@ class RunLifecycle(RunState):
         self.at_end(self.flops.close)
 
         # Create and lock the directory.
-        run_dir = self.session.open(self.settings, self.loaded.start, self._until_the_end, is_absolute=self.is_adopted)
+        run_dir = self.session.open(self.settings, self.loaded, self._until_the_end, is_absolute=self.is_adopted)
         self.startup.end("run_dir")
         self._use(run_dir)
         self.at_end(self.saver.close)
@@ -125,7 +127,7 @@ class RunLifecycle(RunState):
         if self.world.rank == 0:
             what = f"continued from step {self.checkpoint.step}" if self.checkpoint else "started"
             log.info("%s by %s (uid %d)", what, user_name(geteuid()), geteuid())
-            self.reports.notes += notes_on_access(self.settings.run, run_dir.path)
+            self.reports.notes += notes_on_access(self.settings.run, run_dir.path, self.session.access)
 
         # Prepare what is loaded from it: the tracked objects, the services, and the loop of a script.
         self.tracked = TrackedState(self.world, self.checkpoint, self.note)
@@ -223,6 +225,7 @@ class RunLifecycle(RunState):
         world, start = self.world, self.loaded.start
         unlock = partial(run_keys, self.run_dir, self.settings.checkpoint, start.resume_setting, self.keyring.source)
         key, key_to_resume = self.session.world.ranks.collect(lambda: (None, None) if world.rank else unlock())[0]
+        self.session.world.ranks.once(lambda: self._check_record(key_to_resume or key))
         self.run_dir = replace(self.run_dir, key=key)
         self.saver.storage = Folder(self.run_dir.checkpoints, key, heads={})
 
@@ -232,6 +235,12 @@ class RunLifecycle(RunState):
             memory = NodeSnapshots(folder, world.comm, world.topology.ranks_on(world.topology.nodes[world.rank]), key)
         on_disk = partial(find_checkpoint, start, self.run_dir, world, key_to_resume)
         return self.saver.find(start, on_disk, memory)
+
+    def _check_record(self, key: SecretKey | None) -> None:
+        """The settings of this start came from job.json before the key was known. No code that they name has run."""
+        earlier = self.loaded.start.predecessor
+        if earlier and earlier.record and not self.settings.run.trust_dir:
+            check_seal(earlier.record, key, RunDir(earlier.path).job, "set run.trust_dir=true if you have edited it")
 
     def _begin_script(self) -> None:
         from hpctrain.run.script_run import ScriptRun

@@ -37,6 +37,7 @@ from hpctrain.run.usage.meter import UsageMeter
 from hpctrain.run_dir import settings_files
 from hpctrain.run_dir.code_record import CodeRecord, summary_entry
 from hpctrain.security.cipher import SecretKey
+from hpctrain.security.record_seal import sealed
 from hpctrain.torch_support import kernels
 
 log = logging.getLogger("hpctrain")
@@ -84,7 +85,7 @@ class RunReports:
         if self._transaction.starter:
             run.code.add_modules()
             run_dir = run.run_dir
-            files = {run_dir.job: json_bytes(record), run_dir.environment: json_bytes(facts)}
+            files = {run_dir.job: json_bytes(sealed(record, run_dir.key)), run_dir.environment: json_bytes(facts)}
             if preparation:
                 files[run_dir.preparation] = _npz_bytes(run_dir.preparation, preparation, run_dir.key)
             if survey:

@@ -17,6 +17,7 @@ from hpctrain.errors import (
     SharedMemoryError,
     StoreUnavailableError,
 )
+from hpctrain.job.data_access import kept_access, new_access
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.supervision import tell_failure
@@ -26,12 +27,20 @@ from hpctrain.resilience.node_flights import NodeFlights, is_on_local_disk
 from hpctrain.run.note_history import NoteHistory
 from hpctrain.run.outage import GIVEN_UP, earlier_summary, without_progress
 from hpctrain.run.reporters.rank_log import HeldLog, log_file
-from hpctrain.run.start.decision import Start, check_unchanged
+from hpctrain.run.start.decision import check_unchanged
 from hpctrain.run.start.evidence import read_evidence
+from hpctrain.run.start.loaded_job import LoadedJob
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.access import Access
 
 log = logging.getLogger("hpctrain")
+
+
+def _access_of(loaded: LoadedJob) -> Access:
+    start = loaded.start
+    if start.run and start.keeps_history and (record := RunDir(start.run.path).job).exists():
+        return kept_access(loaded.job, [start.run.path, record])
+    return new_access(loaded.job)
 
 
 def _hand_to_group(run_dir: RunDir, access: Access) -> None:
@@ -43,13 +52,14 @@ class Session:
     """The facts that are known of a run so far, to report a failure.
 
     Attributes:
-        run_dir: from `open` on.
+        run_dir, access: from `open` on.
         strategy, notes: for the summary of a failure.
         owns_summary: whether a failure may overwrite summary.json.
     """
 
     def __init__(self, world: World, run_dir: RunDir | None = None) -> None:
         self.world, self.run_dir = world, run_dir
+        self.access = Access()
         self.strategy = ""
         self.notes = NoteHistory()
         self.owns_summary = False
@@ -57,13 +67,14 @@ class Session:
         self._flights: NodeFlights | None = None
 
     def open(
-        self, settings: RunSettings, start: Start, until_the_end: ExitStack, *, is_absolute: bool = False
+        self, settings: RunSettings, loaded: LoadedJob, until_the_end: ExitStack, *, is_absolute: bool = False
     ) -> RunDir:
         """Rank 0 creates the directory, and locks it; every rank opens its log, and starts its watchdog. All ranks.
 
         `is_absolute`: whether the path must hold in another working directory.
         """
-        group, access = self.world.group, settings.run.access
+        group, start = self.world.group, loaded.start
+        access = self.access = self.world.ranks.once(lambda: _access_of(loaded))
         self._is_first = start.is_first
         until_the_end.enter_context(access.umask())
 
@@ -71,7 +82,7 @@ class Session:
             if group.rank:
                 return None
             decided = {"dir": str(start.run.path) if start.run else "", "resume": start.resume_setting}
-            created = RunDir.open(settings.run.model_copy(update=decided))
+            created = RunDir.open(settings.run.model_copy(update=decided), access)
             if is_absolute:
                 created = RunDir(created.path.absolute())
             until_the_end.enter_context(hold(created.path, "wait for its end, or give this job another run.dir"))

@@ -9,7 +9,9 @@ from tempfile import TemporaryDirectory
 
 from hpctrain.base.whole_file import why_not_written
 from hpctrain.errors import CheckpointError, InputError
+from hpctrain.job.data_access import copy_access
 from hpctrain.job.record import read_record
+from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.access import Access
 from hpctrain.security.keys import WRAPPED_KEY
@@ -21,7 +23,7 @@ def exporting(checkpoint: Path, target: Path, private_key: Path | None) -> Itera
     """Yields the path of the file or folder to write, which becomes `target`. Raises InputError and CheckpointError."""
     sign = signer(private_key) if private_key else None
     access = _access_of(checkpoint)
-    if not (access or sign):
+    if not (access.limits or sign):
         yield target
         return
     try:
@@ -39,7 +41,8 @@ def exporting(checkpoint: Path, target: Path, private_key: Path | None) -> Itera
 
 def _access_of(checkpoint: Path) -> Access:
     try:
-        return read_record(RunDir(checkpoint.resolve().parent.parent).job).access
+        record = read_record(RunDir(checkpoint.resolve().parent.parent).job)
+        return copy_access(with_present_paths(record), looks_at_data=True)
     except InputError:  # it was taken out of its run directory
         return Access(
             private=checkpoint.resolve().with_name(WRAPPED_KEY).exists() or not checkpoint.stat().st_mode & 0o007

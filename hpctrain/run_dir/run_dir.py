@@ -49,11 +49,13 @@ from pathlib import Path
 from hpctrain.base.whole_file import why_not_written
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.storage import Storage
-from hpctrain.errors import EnvironmentProblem
+from hpctrain.errors import DataError, EnvironmentProblem
+from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.settings import Run
 from hpctrain.run_dir.trust import check_owners, check_writers
 from hpctrain.security.access import Access
 from hpctrain.security.cipher import SecretKey
+from hpctrain.security.record_seal import check_seal
 
 RUNS = Path("runs")
 """The folder of run directories, in the working directory."""
@@ -73,21 +75,24 @@ class RunDir:
     key: SecretKey | None = None  # of an encrypted run, once it is unlocked
 
     @classmethod
-    def open(cls, run: Run) -> RunDir:
+    def open(cls, run: Run, access: Access | None = None) -> RunDir:
         """The directory run.dir, or without that setting a new one; created if it does not exist. Only rank 0.
 
-        Raises EnvironmentProblem if it cannot be created, and see `trust.py`.
+        `access`: by default that of `run`. Raises EnvironmentProblem if it cannot be created, and see `trust.py`.
         """
+        access = run.access if access is None else access
         path = Path(run.dir) if run.dir else None
         try:
-            opened = cls(path) if path else cls(_new(RUNS / run.name, datetime.now(), run.access))
+            opened = cls(path) if path else cls(_new(RUNS / run.name, datetime.now(), access))
             opened._check_continued(run)  # before the permissions change
-            run.access.make_folder(opened.path)
+            access.make_folder(opened.path)
             folders = opened.path, opened.checkpoints, opened.stalls.parent
             check_owners(run, (entry for folder in folders for entry in folder.glob("*")))
-            opened.restrict(run.access)
-            opened.checkpoints.mkdir(exist_ok=True)
-            opened.rank_log(0).parent.mkdir(exist_ok=True)
+            opened.restrict(access)
+            for folder in (opened.checkpoints, opened.logs):
+                folder.mkdir(exist_ok=True)
+                if access.is_too_open(opened.path):  # the user has made it, and may keep other files in it
+                    access.restrict(folder)
         except OSError as error:
             where = path or RUNS / run.name
             raise EnvironmentProblem(
@@ -297,6 +302,15 @@ class RunDir:
         """Writes, lists and reads the checkpoints."""
         return Folder(self.checkpoints, self.key)
 
+    def authentic_record(self) -> JobRecord:
+        """The job.json, for a reader that runs the code which it names. Raises InputError."""
+        try:
+            text = self.job.read_text("utf-8-sig", "replace") or "\n"  # an empty file is damaged, not missing
+        except OSError as error:
+            raise DataError(f"{self.job} cannot be read: {error.strerror}") from None
+        check_seal(text, self.key, self.job, "remove it to use its copy in the checkpoint")
+        return read_record(self.job, text)
+
     @property
     def has_checkpoint(self) -> bool:
         """Whether there is a checkpoint, complete or not; also one that was being replaced when its job was killed."""
@@ -360,6 +374,7 @@ def _new(folder: Path, now: datetime, access: Access) -> Path:
         except FileExistsError:
             number += 1
         else:
+            access.limit_new_folder(path)
             if not (folder / LATEST).exists():  # else only a start that is not refused takes the link
                 RunDir(path).make_latest()
             return path

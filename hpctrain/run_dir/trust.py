@@ -9,6 +9,8 @@ from pathlib import Path
 from hpctrain.base.printable import shell_line
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Run
+from hpctrain.security.access import Access
+from hpctrain.security.readers import readers_above
 
 
 def check_writers(
@@ -34,9 +36,11 @@ def check_owners(run: Run, paths: Iterable[Path]) -> None:
         )
 
 
-def notes_on_access(run: Run, folder: Path) -> list[str]:
+def notes_on_access(run: Run, folder: Path, access: Access) -> list[str]:
     """For the header of the run in `folder`."""
-    if not (access := run.access):
+    if access.excludes_some(readers_above(folder)):
+        return ["the files of the run are no more open than its data; run.private=false leaves a new run to the umask"]
+    if not access:
         is_open = not run.trust_dir and access.foreign_writers(folder)
         command = shell_line(["chmod", "-R", "o-w", str(folder)])
         return [f"all users can write {folder}: to be continued, the run needs `{command}`"] if is_open else []

@@ -1,7 +1,10 @@
-"""Access control: the Unix permissions of `run.private` and `run.group`.
+"""Access control: the Unix permissions of `run.private` and `run.group`, and those that follow a job's data.
 
 The mode of a folder keeps strangers out. Its default ACL, which replaces an inherited one and overrides the umask,
 gives new files their permissions, whichever process creates them. The umask covers files elsewhere.
+
+Permissions that follow the data are gentler, because nobody has asked for them. They only take rights away, and only
+from what hpctrain creates. The mode of a new folder does that. The umask changes only for a folder that is too open.
 """
 
 from __future__ import annotations
@@ -11,33 +14,64 @@ import os
 import pwd
 import stat
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
 from hpctrain.errors import EnvironmentProblem, SettingsError
+from hpctrain.security.readers import (
+    ACL,
+    ACL_GROUP,
+    ACL_OTHERS,
+    ACL_OWNER,
+    ACL_VERSION,
+    Readers,
+    common_readers,
+    own_readers,
+    readers_above,
+)
 
-_ACL, _DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
-_ACL_VERSION, _ACL_OWNER, _ACL_GROUP, _ACL_OTHERS = 2, 0x01, 0x04, 0x20  # of linux/posix_acl.h
+_DEFAULT_ACL = "system.posix_acl_default"
 
 
 @dataclass(frozen=True)
 class Access:
-    """Who may use the files of a run: the owner and `group`. It is false if the user's umask decides.
+    """Who may use the files of a run: the owner and `group`. It is false without `private` and `group`.
 
+    The user's umask then decides, except that only `readers` get rights: see `job/data_access.py`.
     Methods raise OSError, and subclasses of InputError.
     """
 
     private: bool = False
     group: str = ""
+    readers: Readers = None
 
     def __bool__(self) -> bool:
         return self.private or bool(self.group)
 
     def __str__(self) -> str:
         return f"the group {self.group}" if self.group else f"the user {user_name(os.geteuid())}"
+
+    @property
+    def limits(self) -> bool:
+        """Whether it keeps anybody out."""
+        return bool(self) or self.readers is not None
+
+    def is_too_open(self, folder: Path) -> bool:
+        """Whether users other than `readers` can pass this folder, once they have reached it."""
+        return self.excludes_some(None if _others_pass(folder) else own_readers(folder))
+
+    def excludes_some(self, others: Readers) -> bool:
+        """Whether some of these are not among `readers`."""
+        return common_readers([others, self.readers]) != others
+
+    def _withheld(self, gid: int) -> int:
+        """The bits of a mode that a file of this group must not have."""
+        if self.readers is None:
+            return 0
+        return 0o007 if gid in self.readers else 0o077
 
     @cached_property
     def gid(self) -> int:
@@ -58,8 +92,9 @@ class Access:
         before = os.umask(0o077)
         try:
             if not self:
-                os.umask(before | 0o002)
-            elif folder and self.lacks_acl(folder):
+                withheld = self._withheld(_gid_of_new_files(folder)) if folder and self.is_too_open(folder) else 0
+                os.umask(before | 0o002 | withheld)
+            elif folder and self.lacks_acl(folder) and _gid_of_new_files(folder) == self.gid:
                 os.umask(0o027)  # with 007 the user's primary group could change files elsewhere
             yield
         finally:
@@ -78,12 +113,15 @@ class Access:
                     self._set(parent, 0o770)
 
     def make_folder(self, folder: Path) -> None:
-        """Create a folder, or restrict an existing one, but not its content."""
+        """Create a folder. `private` and `group` also restrict an existing one, but not its content."""
         gid, mode = self.gid, 0o770 if self.group else 0o700
         self.make_parents(folder)
-        folder.mkdir(0o700 if self else 0o777, exist_ok=True)
         if not self:
+            if not folder.is_dir():
+                folder.mkdir(exist_ok=True)
+                self.limit_new_folder(folder)
             return
+        folder.mkdir(0o700, exist_ok=True)
         folder = folder.resolve()
 
         def is_restricted() -> bool:
@@ -103,25 +141,42 @@ class Access:
                 "own, on a file system with Unix permissions"
             )
 
+    def limit_new_folder(self, folder: Path) -> None:
+        """Keep all but `readers` out of an empty folder, or else remove it."""
+        if self.readers is None:
+            return
+        self.restrict(folder)
+        if self.is_too_open(folder) and self.excludes_some(readers_above(folder)):
+            described = _described(folder.stat())
+            folder.rmdir()
+            raise EnvironmentProblem(
+                f"{folder} would show the data to users who cannot read them, because it stays {described}: use a "
+                "file system with Unix permissions, or set run.private=false"
+            )
+
     def restrict(self, path: Path | int) -> None:
         """Set the permissions of a file, folder or descriptor, if it is this user's. Links are left alone."""
         status = os.stat(path) if isinstance(path, int) else path.lstat()
-        if not self or status.st_uid != os.geteuid():
+        if status.st_uid != os.geteuid() or not (stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode)):
             return
-        if stat.S_ISREG(status.st_mode):
+        if not self:
+            if surplus := status.st_mode & self._withheld(status.st_gid):
+                with suppress(PermissionError):  # a file system without modes: see `limit_new_folder`
+                    os.chmod(path, stat.S_IMODE(status.st_mode) & ~surplus)
+        elif stat.S_ISREG(status.st_mode):
             own = status.st_mode & 0o700
             self._set(path, own | own >> 3 if self.group else own)
-        elif stat.S_ISDIR(status.st_mode):
+        else:
             # An inherited setgid bit stays: quotas of projects go by the group.
             self._set(path, 0o2770 if self.group else 0o700 | status.st_mode & stat.S_ISGID)
-            rights = {_ACL_OWNER: 7, _ACL_GROUP: 7 if self.group else 0, _ACL_OTHERS: 0}
+            rights = {ACL_OWNER: 7, ACL_GROUP: 7 if self.group else 0, ACL_OTHERS: 0}
             entries = b"".join(struct.pack("<HHi", *entry, -1) for entry in rights.items())
             with suppress(OSError, AttributeError):  # no POSIX ACLs here
-                os.setxattr(path, _DEFAULT_ACL, struct.pack("<I", _ACL_VERSION) + entries)
+                os.setxattr(path, _DEFAULT_ACL, struct.pack("<I", ACL_VERSION) + entries)
 
     def restrict_tree(self, path: Path) -> None:
         """The same with all that is below it, if it exists."""
-        if self:
+        if self.limits:
             with suppress(FileNotFoundError):
                 if path.is_dir() and not path.is_symlink() and os.access(path, os.R_OK):
                     for inner in path.iterdir():
@@ -129,9 +184,9 @@ class Access:
                 self.restrict(path)
 
     def _set(self, path: Path | int, mode: int) -> None:
-        if _has_attribute(path, _ACL):
+        if _has_attribute(path, ACL):
             os.chmod(path, mode & 0o700)  # without the ACL, its mask would become the rights of the group
-            os.removexattr(path, _ACL)
+            os.removexattr(path, ACL)
         if self.group:
             os.chown(path, -1, self.gid)
         os.chmod(path, mode)
@@ -147,7 +202,7 @@ class Access:
         if status.st_mode & stat.S_IWOTH:
             return "all users"
         if self and status.st_mode & stat.S_IWGRP:
-            if _has_attribute(path, _ACL):
+            if _has_attribute(path, ACL):
                 return "those in its ACL"
             if status.st_gid != self.gid and not _is_personal_group(status.st_gid):
                 return f"the group {_group_name(status.st_gid)}"
@@ -161,6 +216,32 @@ class Access:
         """A folder above this one that the group cannot pass, if that is certain."""
         parents = folder.resolve().parents if self.group else ()
         return next((parent for parent in parents if not parent.stat().st_mode & 0o011), None)
+
+
+def strictest(accesses: Iterable[Access]) -> Access:
+    """For an output that shows several runs: only those may read it who may read all of them."""
+    limiting = {access for access in accesses if access.limits}
+    if any(limiting):
+        return limiting.pop() if len(limiting) == 1 else Access(private=True)
+    return Access(readers=common_readers(access.readers for access in limiting))
+
+
+def present_umask() -> int:
+    """Python can read it only by setting it."""
+    umask = os.umask(0o077)
+    os.umask(umask)
+    return umask
+
+
+def _others_pass(folder: Path) -> bool:
+    return folder.exists() and bool(folder.stat().st_mode & stat.S_IXOTH)
+
+
+def _gid_of_new_files(folder: Path) -> int:
+    with suppress(OSError):
+        if (status := folder.stat()).st_mode & stat.S_ISGID:
+            return status.st_gid
+    return os.getegid()
 
 
 def user_name(uid: int) -> str:

@@ -44,7 +44,7 @@ class SupervisedRun(Service, Reporter):
             *versions,
             0.0 if is_adopted else settings.comm.stall_seconds,  # only its ranks can tell a stall from an evaluation
             is_adopted=is_adopted,
-            private=settings.run.private,
+            private=settings.run.access.private,
             group=settings.run.group,
             key_file=settings.checkpoint.key_file,
             key_command=settings.checkpoint.key_command,

@@ -15,6 +15,7 @@ from hpctrain.errors import InputError, Preempted
 from hpctrain.launch.command import LAUNCHERS, MAPPING_POLICY, is_srun, launch_command
 from hpctrain.launch.environment import JOB_GPUS, POLL_SECONDS, WARN_SECONDS
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.security.access import present_umask
 from hpctrain.slurm.account import Account
 from hpctrain.slurm.options import directives, has_option
 from hpctrain.slurm.resources import SlurmResources
@@ -132,7 +133,7 @@ def render(batch: SlurmResources, site: Site) -> str:
     blocks = {
         "DIRECTIVES": directives(batch, site),
         "OWN_SHELL": _paragraph(OWN_SHELL),
-        "LOG": _paragraph(_open_log(batch, site)) if batch.opens_log else [],
+        "LOG": _paragraph([*(_open_log(batch, site) if batch.opens_log else ()), *_users_umask(batch)]),
         "ARGUMENTS": _paragraph([*_job_text(batch), *_arguments(batch)]),
         "CHAIN": _paragraph(_chain(batch, site)) if batch.chain else [],
         "SNAPSHOT": _snapshot(batch, site) if batch.snapshot else [],
@@ -175,6 +176,12 @@ def _open_log(batch: SlurmResources, site: Site) -> Iterator[str]:
     errors = "" if has_option(site, "--error", "-e") else " 2>&1"
     yield "# This Slurm would fail the job if the folder of its log were purged while it waits."
     yield f'mkdir -p -- {folder} && exec >>{folder}/"{name}"{errors} || exit 1'
+
+
+def _users_umask(batch: SlurmResources) -> Iterator[str]:
+    if batch.access.is_too_open(Path(batch.log).parent):
+        yield "# The umask of sbatch has made the log as private as the data. Your own files get your usual umask."
+        yield f"umask {present_umask():03o}"
 
 
 def environment(batch: SlurmResources, site: Site) -> Iterator[str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import stat
 import subprocess
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -16,6 +15,7 @@ from hpctrain.base.whole_file import write_json
 from hpctrain.launch.git_state import FROZEN_GIT_STATE, git_state
 from hpctrain.run_dir.code_record import MAX_FILE_BYTES
 from hpctrain.security.access import Access
+from hpctrain.security.readers import readers_of
 from hpctrain.slurm.later_edits import first_paths
 from hpctrain.slurm.project_files import PACKAGE, ProjectFiles
 from hpctrain.slurm.snapshot_hook import HOOK_FOLDER, INDEX, WRITTEN
@@ -83,7 +83,7 @@ class CodeSnapshot:
         for path in target.iterdir():
             access.restrict_tree(path)
         for original in map(Path.resolve, self.frozen):
-            if not _is_shared(original, access.gid):
+            if (readers := readers_of([original])) is not None and access.gid not in readers:
                 (target / _place_of(original)).chmod(0o600)
         if not access:
             target.chmod(folder_mode)
@@ -105,17 +105,6 @@ def _place_of(original: Path) -> Path:
     if original.is_relative_to(Path.cwd()):
         return original.relative_to(Path.cwd())
     return ".outside" / original.relative_to("/")
-
-
-def _is_shared(file: Path, gid: int) -> bool:
-    """Whether all users can read it, or the run's group. Often only a folder above it keeps them out."""
-    for path in (file, *file.parents):
-        status = path.stat()
-        rights = stat.S_IRWXG if status.st_gid == gid else stat.S_IRWXO
-        needed = 0o444 if path == file else 0o111
-        if not status.st_mode & rights & needed:
-            return False
-    return True
 
 
 def _ignored_by_git(files: Sequence[Path]) -> Iterator[Path]:

@@ -45,7 +45,8 @@ def enqueue(
     if project and batch.snapshot:
         snapshot = CodeSnapshot(project, follows_other_job=bool(batch.dependency))
     is_held = batch.snapshot or batch.chain > 0
-    job = queue.submit(script, options, hold=is_held)
+    with batch.access.umask(log.parent):  # Slurm creates the log with that of sbatch
+        job = queue.submit(script, options, hold=is_held)
     directory = job_dir(batch, site, job.number)
     if project:
         record_unfrozen(record_file(batch, site, job.number), batch, project, snapshot)
@@ -83,10 +84,11 @@ def _complete_held_job(
     jobs = [job]
     try:
         if snapshot:
-            _take_snapshot(snapshot, code_dir(job_dir(batch, site, job.number), batch.submission), batch)
+            _take_snapshot(snapshot, job_dir(batch, site, job.number), batch)
         if batch.chain:
-            for later in submit_rest(job, batch, site):
-                jobs.append(later)
+            with batch.access.umask(Path(batch.log).parent):
+                for later in submit_rest(job, batch, site):
+                    jobs.append(later)
     except (HpctrainError, KeyboardInterrupt) as error:
         for submitted in reversed(jobs):  # a job starts when the one before it is cancelled
             queue.cancel(submitted)
@@ -120,8 +122,11 @@ def record_unfrozen(record: Path, batch: SlurmResources, project: ProjectFiles, 
         _warn(f"the job will not notice later edits, because {record} cannot be written: {error.strerror}")
 
 
-def _take_snapshot(snapshot: CodeSnapshot, target: Path, batch: SlurmResources) -> None:
+def _take_snapshot(snapshot: CodeSnapshot, directory: Path, batch: SlurmResources) -> None:
+    target = code_dir(directory, batch.submission)
     try:
+        if not batch.access:  # the run will not restrict a directory that exists
+            batch.access.make_folder(directory)
         snapshot.take(target, batch.access)
     except OSError as error:
         raise EnvironmentProblem(f"cannot copy the code to {target}: {error}") from error

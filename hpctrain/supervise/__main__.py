@@ -18,6 +18,7 @@ from hpctrain.base.path_variables import with_variables
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.arguments import Parser, count, positive, reporting_errors
 from hpctrain.job.command_line import parse
+from hpctrain.job.data_access import new_access
 from hpctrain.job.load import validate
 from hpctrain.job.settings import Data
 from hpctrain.job.source import JobSource
@@ -25,6 +26,7 @@ from hpctrain.launch.command import ALLOW_ROOT, OVERSUBSCRIBE, find_mpirun, laun
 from hpctrain.launch.environment import LOCAL, SETTINGS, detect_launcher, slurm_job_id, slurm_nodes, submitted_job_text
 from hpctrain.launch.interpreter import Interpreter
 from hpctrain.launch.user_script import UserScript, mpirun_for, split_script
+from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.slurm.interpreter_flags import add_interpreter_flags, interpreter_and_launcher
 from hpctrain.slurm.ranks_python import starts_container
 from hpctrain.supervise.container_checks import container_checks, shared_memory_check, working_directory_check
@@ -145,9 +147,13 @@ def _supervisor(arguments: Sequence[str]) -> Supervisor:
         ]
         program = replace(program, checks=checks)
     supervisor = Supervisor(name, folder, replace(program, arguments=arguments, journal=given.journal), policy, nodes)
-    access = job.run.access
-    supervisor.restrict_output(access)
+    is_new = not (run_dir and RunDir(Path(run_dir).expanduser()).job.exists())
+    access = new_access(job) if is_new else job.run.access
+    if access or slurm_job_id():  # elsewhere the output is a file of the user
+        supervisor.restrict_output(access)
     with suppress(OSError), access.umask():  # the guard reports it
+        if not (access or is_here):
+            access.make_folder(folder.parent)
         access.make_parents(folder)
     return supervisor
 

@@ -184,7 +184,7 @@ class Supervisor:
 
     def restrict_output(self, access: Access) -> None:
         """The first private run decides who can read standard output and error, if these are files: Slurm's log."""
-        if access and not self._access:
+        if access.limits and not self._access:
             self._access = access
             for descriptor in (1, 2):
                 try:

@@ -17,6 +17,7 @@ from hpctrain.base.patterns import matches_a_file
 from hpctrain.base.printable import say, shell_line
 from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError, Preempted
 from hpctrain.job.arguments import Parser, count, positive, reporting_errors
+from hpctrain.job.data_access import kept_access
 from hpctrain.job.settings import Job
 from hpctrain.launch import environment
 from hpctrain.launch.command import find_mpirun, is_srun, launch_command
@@ -128,9 +129,11 @@ def _sweep(given: argparse.Namespace, script: UserScript | None) -> int:
     gpus = StepGpus.of(launcher, shares_nodes=True) if nodes else StepGpus()
     options = [] if given.restarts is None else [f"--restarts={given.restarts}"]
     supervisors = {slot: [*slot.supervisor(launcher, interpreter, gpus), *options] for slot in slots}
-    access = grid.run.access
     if (folder / SWEEP).exists():
         check_writers(grid.run, folder, [folder / SWEEP, folder / "runs", folder / "logs"], "sweep")
+        access = grid.run.access or kept_access(grid.points[0].job, [folder, folder / SWEEP])
+    else:
+        access = grid.access
     with access.umask():
         access.make_folder(folder)
     with access.umask(folder), hold(folder, "wait for its end, or give this sweep another --out"):

@@ -12,7 +12,7 @@ from hpctrain.base.printable import one_line
 from hpctrain.job.describe import facts_of, with_effect
 from hpctrain.job.sections.facts import Effect
 from hpctrain.run.start.request import DATA
-from hpctrain.security.access import Access
+from hpctrain.security.access import Access, strictest
 from hpctrain.study.report.exports import as_csv
 from hpctrain.study.report.tables import Table
 from hpctrain.sweep.results import RunResult
@@ -53,8 +53,7 @@ class Comparison:
     @property
     def access(self) -> Access:
         """Who may read the comparison: only those who may read all of its runs."""
-        restrictions = {run.access for run in self.runs if run.access}
-        return restrictions.pop() if len(restrictions) == 1 else Access(private=bool(restrictions))
+        return strictest(run.access for run in self.runs)
 
     def name(self, run: RunResult) -> str:
         """The path of a run, without the folders that all have in common."""

@@ -16,11 +16,13 @@ from hpctrain.checkpoint.folder import Folder
 from hpctrain.errors import CheckpointError, InputError
 from hpctrain.job.arguments import Parser, positive
 from hpctrain.job.command_line import parse, refuse_credentials
+from hpctrain.job.data_access import new_access
 from hpctrain.job.load import job_of
 from hpctrain.job.settings import Job
 from hpctrain.job.source import JobSource
 from hpctrain.launch.user_script import UserScript
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.security.access import Access
 from hpctrain.slurm.ranks_python import check_key, note_on_unseen
 from hpctrain.study.runs.variants import variants_of
 from hpctrain.sweep.values import (
@@ -107,8 +109,13 @@ class Grid:
                 self.points.append(self._point(variant))
             except InputError as error:
                 raise InputError(f"with {' '.join(variant)}: {error}") from None
-        self.run = max((point.job.run for point in self.points), key=lambda run: run.private)  # logs show all points
+        self.run = max((point.job.run for point in self.points), key=lambda run: run.private is True)
         _ = self.run.access.gid  # refuses a wrong group
+
+    @property
+    def access(self) -> Access:
+        """To a new sweep, whose logs and tables show all points."""
+        return self.run.access or new_access(*(point.job for point in self.points))
 
     def _point(self, variant: Sequence[str]) -> Point:
         overrides = list(self.overrides)

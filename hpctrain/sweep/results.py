@@ -13,6 +13,7 @@ from hpctrain.base.notes import warning_ids
 from hpctrain.base.whole_file import read_json_object
 from hpctrain.checkpoint import manifest
 from hpctrain.errors import HpctrainError, InputError
+from hpctrain.job.data_access import copy_access
 from hpctrain.job.record import JobRecord, read_record
 from hpctrain.run_dir.code_of_runs import recorded_code
 from hpctrain.run_dir.code_record import CodeRecord
@@ -67,7 +68,7 @@ def read_result(run_dir: RunDir, planned: SweepRun | None = None, *, is_trained_
     """`planned`: its entry in a sweep; `is_trained_since` that sweep has left it. Raises InputError."""
     record, status = _read_together(run_dir)
     summary = status.summary or {}
-    result = RunResult(run_dir, error=status.error, data=str(summary.get("data", "")), access=record.access)
+    result = RunResult(run_dir, error=status.error, data=str(summary.get("data", "")), access=copy_access(record))
     if status.name in ("completed", "failed"):
         result.status = status.name
     if status.name == "completed":

@@ -26,7 +26,7 @@ def as_sweep(batch: SlurmResources, grid: Grid, given: argparse.Namespace) -> Sl
         SweepRecord(Path(grid.out).expanduser()).add(grid.points)
         overrides.append(f"run.dir={grid.out}")
     options = (*(f"--over={values}" for values in given.over), f"--ranks-per-run={grid.ranks_per_run}")
-    return replace(batch, sweep=options, overrides=tuple(overrides), is_supervised=False, access=grid.run.access)
+    return replace(batch, sweep=options, overrides=tuple(overrides), is_supervised=False, access=grid.access)
 
 
 def one_run(batch: SlurmResources, grid: Grid) -> SlurmResources:

@@ -98,7 +98,7 @@ def refuse_script(run_dir: RunDir, record: JobRecord) -> None:
 def record_of(run_dir: RunDir, checkpoint: Checkpoint) -> JobRecord:
     """The job.json of the run, or else its copy in the checkpoint."""
     if run_dir.job.exists():
-        return read_record(run_dir.job)
+        return run_dir.authentic_record()
     if content := checkpoint.state.get("run", {}).get("record"):
         return read_record(run_dir.job, json.dumps(content))
     raise DataError(f"{checkpoint.path} needs the {run_dir.job.name} of its run directory, which names the model")

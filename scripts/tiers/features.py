@@ -35,6 +35,7 @@ CORE = Feature(
     "unit/checks/* "
     "unit/parallel/* unit/resilience/* unit/run/* unit/run_dir/* unit/start/* unit/torch_support/* unit/tracing/* "
     "*/test_access.py */test_formatting.py */test_plotting.py */test_printable.py */test_system_calls.py "
+    "*/test_data_access.py "
     "*/test_text_encodings.py */test_url.py */test_whole_file.py */test_fresh_files.py */test_cached.py "
     "*/test_signatures.py "
     "parallel/checkpoint/* parallel/collectives/* parallel/data/* parallel/distribute/* parallel/run/* "
@@ -214,7 +215,7 @@ FEATURES = {
     # Commands around a run.
     "results": Feature(
         "*canary* unit/inference/* *results_commands* parallel/run/test_results.py */test_scores.py *torchmetrics* "
-        "*/test_prediction_columns.py",
+        "*/test_prediction_columns.py */test_closed_outputs.py",
         ("commands/test_results_commands.py::test_the_commands_of_the_manual",),
         "evaluate predict",
     ),

@@ -121,7 +121,7 @@ def test_a_record_cannot_vouch_for_itself(resume):
     run_dir.path.chmod(0o777)
     with pytest.raises(SettingsError, match="all users can write"):
         load_continued(None, settings)
-    assert "chmod -R o-w run" in notes_on_access(Run(), run_dir.path)[0]
+    assert "chmod -R o-w run" in notes_on_access(Run(), run_dir.path, Access())[0]
 
 
 @pytest.mark.outside_core
@@ -153,8 +153,8 @@ def test_no_rank_starts_in_the_memory_folder_of_a_stranger(tmp_path):
 
 @pytest.mark.parametrize("setting", ["checkpoint.encryption=true", "privacy.noise=1.0"])
 def test_encryption_and_privacy_imply_it(setting):
-    assert script_settings([setting, "run.private=false"]).run.private
-    assert not script_settings([]).run.private
+    assert script_settings([setting, "run.private=false"]).run.access.private
+    assert not script_settings([]).run.access
 
 
 def test_staged_copies_are_private(tmp_path):

@@ -76,11 +76,13 @@ class Run(Section):
         effect=Effect.NOTHING,
         privacy=SAFE,
     )
-    private: bool = setting(
-        False,
-        description="only the owner can use the files of the run; always so with encryption or privacy",
+    private: Literal["auto", True, False] = setting(
+        "auto",
+        description="auto: new runs, predictions and caches are no more open than the data files; true: only the "
+        "owner can use the files of the run, as always with encryption or privacy; false: the umask decides",
         effect=Effect.NOTHING,
         privacy=SAFE,
+        traits=Trait.CHANGEABLE,
     )
     group: str = setting(
         "",
@@ -237,5 +239,5 @@ class Run(Section):
 
     @property
     def access(self) -> Access:
-        """Who may use the files of the run."""
-        return Access(self.private, self.group)
+        """What `private` and `group` ask for. `job/data_access.py` adds what follows from the data."""
+        return Access(self.private is True, self.group)

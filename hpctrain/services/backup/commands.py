@@ -14,6 +14,7 @@ from hpctrain.checkpoint.best import kept_names
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.errors import AuthenticationError, CheckpointError, HpctrainError, InputError
+from hpctrain.job.data_access import copy_access
 from hpctrain.job.record import read_record
 from hpctrain.launch.user_key import checkpoint_key
 from hpctrain.run_dir.backup_identity import BackupIdentity
@@ -64,7 +65,7 @@ def _remove(path: Path) -> None:
 def replace_wrapped_key(place: str, run_dir: RunDir) -> None:
     """Bring the backup of a run up to date after the rotation of its key. Raises CheckpointError."""
     try:
-        found = find_backup(BackupStore(place, access=read_record(run_dir.job).access), run_dir)
+        found = find_backup(BackupStore(place, access=copy_access(read_record(run_dir.job))), run_dir)
         if found and (identity := BackupIdentity.read(run_dir)) and found.folder != identity.folder:
             found = None  # that of the run that this one was restored from, which may still be training
         if found:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
+from hpctrain.base.patterns import matches_a_file
 from hpctrain.base.printable import say
 from hpctrain.checkpoint import manifest
 from hpctrain.errors import HpctrainError, InputError
-from hpctrain.job.record import read_record
+from hpctrain.job.data_access import copy_access, data_files, new_access
+from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.settings import Run
 from hpctrain.launch.directory_lock import hold
 from hpctrain.run_dir.backup_identity import BackupIdentity, all_folders, leave_folder
@@ -31,8 +33,8 @@ def restore_run(place: str, path: Path, folder: str, step: int | None) -> None:
         raise InputError(f"{backup} has no copy of step {step}, only of {', '.join(map(str, steps))}")
     if any(run_dir.checkpoints.glob("step-*/*")) and not backup.is_of(run_dir):
         raise InputError(f"{path} holds checkpoints of another run than {backup}: restore into a new directory")
-    access = read_record(run_dir.job, backup.index.job).access if backup.index.job else Access()
-    RunDir.open(Run.model_validate({"dir": str(path), "private": access.private, "group": access.group}))
+    access = _access_of(read_record(run_dir.job, backup.index.job)) if backup.index.job else Access()
+    RunDir.open(Run.model_validate({"dir": str(path), "private": access.private, "group": access.group}), access)
     with access.umask(path), hold(path, "restore into another directory, with --run"):
         run_dir.remove_empty_checkpoints()
         for note in restore(backup, run_dir, step):
@@ -42,6 +44,16 @@ def restore_run(place: str, path: Path, folder: str, step: int | None) -> None:
             _register(BackupStore(place.removeprefix("file://"), access=access), run_dir)
         complete = [name for name in run_dir.storage.names() if manifest.is_complete(run_dir.storage, name)]
     say(f"the run in {path} goes on after step {manifest.step_of(max(complete))}")
+
+
+def _access_of(record: JobRecord) -> Access:
+    """A backup does not say who could read the data. So a new directory is closed if these are not here."""
+    if record.access or record.path.exists():
+        return copy_access(record)
+    job = record.job()
+    if job.run.private == "auto" and not all(map(matches_a_file, data_files(job))):
+        return Access(readers=frozenset())
+    return new_access(job)
 
 
 def _chosen_backup(store: BackupStore, run_dir: RunDir, folder: str) -> FoundBackup:

@@ -34,6 +34,7 @@ from hpctrain.run.start.decision import Start
 from hpctrain.run_dir.backup_identity import BackupIdentity
 from hpctrain.run_dir.identity import NO_STEP
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.security.access import Access
 from hpctrain.security.cipher import SecretKey
 from hpctrain.services.backup.find import FoundBackup, find_backup, inherited_backup
 from hpctrain.services.backup.restore import restore
@@ -58,7 +59,7 @@ class BackupService(Service):
 
     def __init__(self, run: RunState) -> None:
         self._run = run
-        self._backup = RunBackup(run.settings, run.run_dir, run.world.comm, run.note, run.warn)
+        self._backup = RunBackup(run.settings, run.run_dir, run.world.comm, run.note, run.warn, run.session.access)
 
     def find_checkpoint(self, find: Callable[[], Found]) -> Found:
         """Restore what the directory has lost."""
@@ -105,13 +106,14 @@ class RunBackup:
         comm: Communicator,
         note: Callable[[str], None],
         warn: Callable[[str], None],
+        access: Access,
     ) -> None:
         """Another thread calls `warn`."""
         self._settings, self._comm, self._note, self._warn = settings, comm, note, warn
         self._run_dir = RunDir(run_dir.path.resolve())  # a script may change its directory, and `latest` may move
         self._ranks = RankGroup(comm.rank, comm.size, comm.gather_objects)
         self._ending, self._closed = threading.Event(), threading.Event()
-        self._store = BackupStore(settings.checkpoint.backup, self._closed.is_set, settings.run.access)
+        self._store = BackupStore(settings.checkpoint.backup, self._closed.is_set, access)
         self._uploader: Uploader | None = None
         self._copying: Future[None] | None = None
         self._warned: set[str] = set()

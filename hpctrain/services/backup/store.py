@@ -41,7 +41,7 @@ class BackupStore:
         self, place: str, is_cancelled: Callable[[], bool] = lambda: False, access: Access | None = None
     ) -> None:
         """`access`: to what is written, if the place is a folder."""
-        self._access = access or Access()
+        self._access = Access() if access is None else access
         self._place, self._is_cancelled = place, is_cancelled
         self.shown = without_credentials(place).rstrip("/")
         self.active_at = time.monotonic()
@@ -91,12 +91,14 @@ class BackupStore:
         """Write a file and read it back. Returns its SHA-256; raises CheckpointError if other bytes come back."""
 
         def send(path: str) -> str:
-            if self._access and (not self._system or "file" in self._system.protocol):
+            if self._access.limits and (not self._system or "file" in self._system.protocol):
                 self._access.make_folder(Path(path).parent)
             source.seek(0)
             with self._create(path) as target:
                 if not self._system:
                     self._access.restrict(target.fileno())
+                elif "file" in self._system.protocol:
+                    self._access.restrict(Path(path))
                 return self._copy(source, target)
 
         sha256 = self._request(send, file)

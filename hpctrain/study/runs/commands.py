@@ -5,19 +5,21 @@ from __future__ import annotations
 import shlex
 import signal
 import sys
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, chdir
+from collections.abc import Iterator, Sequence
+from contextlib import chdir, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
 from hpctrain.base.formatting import count, listed
 from hpctrain.base.printable import say, shell_line
 from hpctrain.errors import DataError, EnvironmentProblem, HpctrainError, Preempted, SettingsError
+from hpctrain.job.data_access import new_access
 from hpctrain.job.settings import Run
 from hpctrain.launch.directory_lock import LOCK, hold
 from hpctrain.launch.environment import detect_launcher, slurm_job_id
 from hpctrain.run_dir.trust import check_writers
 from hpctrain.security.access import Access
+from hpctrain.security.readers import common_readers, own_readers
 from hpctrain.slurm.later_edits import name_edits
 from hpctrain.slurm.project_files import ProjectFiles
 from hpctrain.slurm.ranks_python import check_script, warn_of_other_environment
@@ -117,7 +119,8 @@ def submit_new(new: NewStudy) -> int:
         _report(plan, asked.out, plan.forecast)
         return 0
     _check_writers(job.run, asked.out)  # as each job will, after its wait in the queue
-    submit(jobs, asked.out, say)
+    with _kept_access(asked.out).umask(asked.out):  # Slurm creates the logs with that of sbatch
+        submit(jobs, asked.out, say)
     program = replace(base, job=asked.job, script=asked.script)
     record_unfrozen(asked.out / _SUBMITTED_FILES, program, ProjectFiles(program, site.setup), snapshot=None)
     folder = shell_line([str(asked.out)])
@@ -179,11 +182,12 @@ def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
                     name_edits(out / _SUBMITTED_FILES)
                     keep_nodes(out, job_id, say)
                     plan = replace(plan, launcher=launcher_in_job(plan.launcher))
-                with _alone(out, Access()):  # it keeps its permissions
+                with _alone(out, _kept_access(out)):
                     return _run(plan, out, start, old.ranks, old.mixes_code)
         case "report":
-            _report(plan, old.out, asked, old.data)
-            keep_arguments(old.out, "report", old.arguments)
+            with _kept_access(old.out).umask(old.out):
+                _report(plan, old.out, asked, old.data)
+                keep_arguments(old.out, "report", old.arguments)
         case "grade":
             say(grade_text(plan, old.out, old.ranks), end="")
         case _:
@@ -228,11 +232,18 @@ def _has_other_files(out: Path, table: Path) -> bool:
 
 
 def _access_of(asked: StudyOptions) -> Access:
-    """That of the first private variant: the logs and the report show all of them."""
-    return next(filter(None, (asked.load_job(variant).run.access for variant in asked.variants)), Access())
+    """The logs and the report show all variants."""
+    access = new_access(*map(asked.load_job, asked.variants))
+    return _kept_access(asked.out) if not access and (asked.out / STUDY).exists() else access
 
 
-def _alone(out: Path, access: Access) -> AbstractContextManager[None]:
+def _kept_access(out: Path) -> Access:
+    """An existing study stays as open as it is."""
+    return Access(readers=common_readers(map(own_readers, [out, out / STUDY])))
+
+
+@contextmanager
+def _alone(out: Path, access: Access) -> Iterator[None]:
     """The directory of a study, created if needed, after checking that no other process works on this study.
 
     Raises InputError if there is one, and EnvironmentProblem if the directory cannot be created.
@@ -241,7 +252,8 @@ def _alone(out: Path, access: Access) -> AbstractContextManager[None]:
         access.make_folder(out)
     except OSError as error:
         raise EnvironmentProblem(f"the directory {out} cannot be created (in {Path.cwd()}): {error.strerror}") from None
-    return hold(out, "wait for its end, or give this study another directory with --out")
+    with access.umask(out), hold(out, "wait for its end, or give this study another directory with --out"):
+        yield
 
 
 def _run(plan: StudyPlan, out: Path, start: Launch, ranks: Sequence[int], mixes_code: bool) -> int:

@@ -41,6 +41,14 @@ def task_of(models, tmp_path):
     return create
 
 
+@pytest.mark.parametrize(("settings", "pattern"), [((), "private-*/tokens-*"), (["run.private=false"], "tokens-*")])
+def test_the_tokens_of_a_private_text_are_private(task_of, tmp_path, settings, pattern):
+    tmp_path.chmod(0o700)
+    task_of("gpt2", [{"text": "w1 w2 w3"}], "data.packing=false", *settings).datasets()
+    (entry,) = (tmp_path / "cache").glob(pattern)
+    assert bool(settings) or entry.parent.stat().st_mode & 0o077 == 0
+
+
 def shown(task):
     """Each sample; tokens that are not predicted are in brackets."""
     rows = [row.tolist() for row in task.datasets()[0]]

@@ -309,3 +309,18 @@ def test_options_that_sbatch_forbids_together_are_refused(slurm, capsys, options
 def test_only_a_slurm_that_creates_its_folder_opens_the_log(slurm, version, log):
     slurm(sinfo=f"echo {version}")
     assert submitted("", "--output") == [f"--output={log}"]
+
+
+@pytest.mark.parametrize("sweep", [[], ["--over", "run.seed=0,1"]])
+@pytest.mark.parametrize(("settings", "of_log"), [([], "0077"), (["run.private=false"], "0022")])
+def test_the_log_is_as_private_as_the_data_but_the_job_has_the_users_umask(slurm, sweep, settings, of_log) -> None:
+    slurm(sbatch='[ "$1" = --test-only ] || { umask >umask; cat >script; echo 12; }')
+    Path("ward.csv").touch(0o600)
+    before = os.umask(0o022)
+    try:
+        assert main(["data.source=csv", "data.path=ward.csv", "model.kind=mlp", *settings, *sweep]) == 0
+    finally:
+        os.umask(before)
+    assert Path("umask").read_text().strip() == of_log
+    assert ("\numask 022\n" in Path("script").read_text()) == (not settings)
+    assert Path("runs").stat().st_mode & 0o777 == 0o755  # other jobs use it too

@@ -439,3 +439,11 @@ def test_a_study_asks_for_the_ranks_and_cores_that_submit_does(
     assert main(["--ranks=4,8", "--submit", f"--out={tmp_path}", *words]) == 0
     assert sizes() == of_job
     assert "#SBATCH --ntasks-per-node=4" in of_job
+
+
+@pytest.mark.parametrize(("settings", "is_open"), [((), False), (("run.private=false",), True)])
+def test_a_study_is_as_private_as_its_data(settings: tuple[str, ...], is_open: bool) -> None:
+    Path("ward.csv").write_text("dose,label\n" + "1.5,ill\n2.5,well\n" * 200)
+    Path("ward.csv").chmod(0o600)
+    assert run(*SMALL, "data.source=csv", "data.path=ward.csv", "model.kind=mlp", *settings, "--out", "s") == 0
+    assert bool(Path("s").stat().st_mode & 0o077) == is_open

@@ -106,7 +106,8 @@ def started(run: RunDir, place: str, resume: str = "auto") -> Iterator[Any]:
     own = [f'run.dir="{run.path}"', f"run.resume={resume}", f'checkpoint.backup="{place}"']
     loaded, said = load_command(Command(None, [], own)), []
     run.checkpoints.mkdir(parents=True, exist_ok=True)
-    with closing(RunBackup(RunSettings.of_job(loaded.job), run, Solo(), said.append, said.append)) as backup:
+    settings = RunSettings.of_job(loaded.job)
+    with closing(RunBackup(settings, run, Solo(), said.append, said.append, settings.run.access)) as backup:
         checkpoint, _ = backup.open(loaded.start, partial(find_checkpoint, loaded.start, run, Group(Solo())))
         backup.start(None)
         assert checkpoint is None or (checkpoint.read("model/w") == checkpoint.step).all()
