@@ -315,7 +315,8 @@ def test_only_a_slurm_that_creates_its_folder_opens_the_log(slurm, version, log)
 @pytest.mark.parametrize(("settings", "of_log"), [([], "0077"), (["run.private=false"], "0022")])
 def test_the_log_is_as_private_as_the_data_but_the_job_has_the_users_umask(slurm, sweep, settings, of_log) -> None:
     slurm(sbatch='[ "$1" = --test-only ] || { umask >umask; cat >script; echo 12; }')
-    Path("ward.csv").touch(0o600)
+    Path("ward.csv").write_text("dose,label\n1.5,ill\n2.5,well\n")
+    Path("ward.csv").chmod(0o600)
     before = os.umask(0o022)
     try:
         assert main(["data.source=csv", "data.path=ward.csv", "model.kind=mlp", *settings, *sweep]) == 0

@@ -133,7 +133,8 @@ def test_data_may_lie_in_the_image(command, capsys):
 @pytest.mark.parametrize(("settings", "is_open"), [("", False), ("run.private=false", True)])
 def test_a_sweep_is_as_private_as_the_data_of_each_run(monkeypatch, settings, is_open):
     monkeypatch.setattr("hpctrain.sweep.__main__._run", lambda *_: 0)
-    Path("ward.csv").touch(0o600)
+    Path("ward.csv").write_text("dose,label\n1.5,ill\n2.5,well\n")
+    Path("ward.csv").chmod(0o600)
     words = f"data.source=csv model.kind=mlp {settings} --over data.path=ward.csv --ranks=1 --out=new"
     assert main(words.split()) == 0
     assert bool(Path("new").stat().st_mode & 0o077) == is_open
