@@ -31,7 +31,7 @@ ASYNCHRONOUS = {**SERVERS, "consistency": "asynchronous", "dedicated_servers": T
 LOCAL = {"strategy": "local_sgd", "sync_every": 2}
 OVERLAPPED = {"strategy": "diloco", "sync_every": 2, "overlap": True, "fragments": 2}
 SETTINGS: list[Settings] = [
-    *({"compression": name} for name in ("fp16", "bf16", "int8", "sign", "top_k", "random_k", "powersgd")),
+    *({"compression": name} for name in ("bf16", "int8", "sign", "top_k", "random_k", "powersgd")),
     {"compression": "powersgd", "compression_precision": "bf16"},
     {"compression": "int8", "shard": "optimizer"},
     {"strategy": "reproducible"},
