@@ -38,7 +38,7 @@ _FEW_VALUES = 2**18  # reading them only for a checksum costs nothing
 _MOST_COUNTS = 2**18
 
 
-def plan_scan(settings: Data, share: Share, role: str, predicts: str, ranks: RankGroup) -> ScanPlan | None:
+def plan_scan(settings: Data, share: Share, role: str, measures_targets: bool, ranks: RankGroup) -> ScanPlan | None:
     """The one pass over a source; None if it is in memory, or if its inputs need not be read. All ranks.
 
     `role`: "train", "test", or "both". The pass measures the rows that are for training if none is dropped.
@@ -46,7 +46,7 @@ def plan_scan(settings: Data, share: Share, role: str, predicts: str, ranks: Ran
     source = share.source
     has_moments = settings.normalize != "none" or (settings.missing == "impute" and source.has_gaps)
     has_moments = has_moments and role != "test" and not source.is_tokens
-    has_units = settings.normalize_targets == "standard" and role != "test" and predicts != "inputs"
+    has_units = measures_targets and role != "test"
     if share.loaded is not None or not (source.has_gaps or has_moments):
         return None
     train_rows: Rows = RowRange(0, len(source))

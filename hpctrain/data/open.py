@@ -19,7 +19,7 @@ from hpctrain.data.decoded_copy import CopyStorage, DecodedCopy, copy_for
 from hpctrain.data.fingerprint import fingerprint, held_out_digest, named_checksums
 from hpctrain.data.held_memory import check_memory
 from hpctrain.data.hold_out import divide_rows
-from hpctrain.data.id_columns import notes_on_ids
+from hpctrain.data.id_columns import check_ids, notes_on_ids
 from hpctrain.data.look_through import SurveyedSource, check_shapes, look_through, report_on, target_encoding
 from hpctrain.data.measure import (
     checksums_of,
@@ -39,7 +39,7 @@ from hpctrain.data.share import LoadRows, Share, read_rows
 from hpctrain.data.sources.channels import ChannelsFirst
 from hpctrain.data.sources.source import ColumnUse, Source
 from hpctrain.data.survey import measured_rows
-from hpctrain.data.target_notes import notes_on_targets
+from hpctrain.data.target_notes import check_classes, notes_on_targets
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform
 from hpctrain.errors import DataError, HpctrainError, StoreUnavailableError
@@ -150,6 +150,8 @@ def open_data(
     size: int,
     gather: Gather,
     predicts: str = "auto",
+    standardizes_values: bool = False,
+    needs_classes: bool = False,
     for_images: bool = False,
     free_bytes: float = math.inf,
     reduce: ReduceObjects | None = None,
@@ -174,6 +176,8 @@ def open_data(
 
     `predicts`: see `Job.predicts`. With "values" (or normalised targets) integer targets are values, otherwise labels
     of classes; with "classes" real numbers that are all integers are labels too; with "inputs" targets are not used.
+    `standardizes_values`: what `data.normalize_targets="auto"` means if the targets turn out to be values.
+    `needs_classes`: the model has no other use for targets, whatever the loss.
     Raises DataError, or EnvironmentProblem for a missing package.
 
     Raises MemoryShortage, before samples are read, if a rank cannot hold its part of them in `free_bytes`.
@@ -184,10 +188,13 @@ def open_data(
     copy = copy_for(settings, sources, storage, free_bytes)
     replica.each(lambda: ranks.each(partial(check_memory, settings, sources, dtype, size, free_bytes, storage)))
 
+    uses_targets, is_standard = predicts != "inputs", settings.normalize_targets == "standard"
+    may_standardize = uses_targets and (is_standard or (standardizes_values and settings.normalize_targets == "auto"))
+
     def plan(share: Share) -> ScanPlan | None:
         if len(sources) == 1:
-            return plan_scan(settings, share, "both", predicts, ranks)
-        return plan_scan(settings, share, "train" if share.source is sources[0] else "test", predicts, ranks)
+            return plan_scan(settings, share, "both", may_standardize, ranks)
+        return plan_scan(settings, share, "train" if share.source is sources[0] else "test", may_standardize, ranks)
 
     resumed = from_arrays(saved.arrays).targets if saved and saved.is_resumed else None
     parts = look_through(
@@ -196,12 +203,18 @@ def open_data(
     main, *tests = parts
     trained, tested = main.scanned, parts[-1].scanned
     check_shapes(parts)
-    is_normalized = settings.normalize_targets == "standard"
     was_regression = predicts == "auto" and saved is not None and saved.is_regression
-    targets = target_encoding(parts, dtype, predicts == "values" or is_normalized or was_regression, ranks)
-    uses_targets = predicts != "inputs"
+    targets = target_encoding(parts, dtype, predicts == "values" or is_standard or was_regression, ranks)
+    is_resumed, num_samples = bool(saved and saved.is_resumed), sum(len(part.kept) for part in parts)
+    if not (is_resumed or settings.is_unchecked):
+        if not settings.features:
+            check_ids(trained, settings.categories, ranks)
+        has_known_classes = saved is not None and saved.knows_classes(targets)
+        if predicts == "auto" and not (needs_classes or has_known_classes or settings.split == "stratified"):
+            check_classes(trained.source, targets, num_samples)
     if saved and uses_targets:
         targets = saved.targets(targets)
+    is_normalized = may_standardize and targets.classes is None
     findings = findings.given(targets)
     if tests:
         train_rows, test_rows, split = main.kept, tests[0].kept, None
@@ -209,7 +222,6 @@ def open_data(
         train_rows, test_rows, split = divide_rows(settings, trained, main.kept, targets, ranks, findings)
 
     def find_notes() -> list[str]:
-        num_samples = sum(len(part.kept) for part in parts)
         describe = partial(notes_on_targets, trained, train_rows, num_samples, targets, predicts, is_normalized)
         notes = ranks.each(describe) if uses_targets else []
         if not settings.features:
@@ -225,7 +237,7 @@ def open_data(
         notes = counts.notes_on_unlearned(settings.split) + notes + counts.notes(settings.split)
     has_fill = any(part.found.cleaning.imputed for part in parts)  # a column may then have only a few values
     measured = train_rows if has_fill else measured_rows(train_rows, settings.split_seed, settings.order)
-    if is_normalized and uses_targets:
+    if is_normalized:
         targets = findings.get(
             "targets", partial(normalized_targets, settings, trained, measured, targets, ranks), Targets
         )
@@ -265,7 +277,6 @@ def open_data(
             f"no sample has a value at {mask.sum():,} of {len(mask):,} points of the target: they stay out of the loss "
             "and the scores, and are NaN in predictions"
         )
-    is_resumed = bool(saved and saved.is_resumed)
     dataset_of = partial(prepared_dataset, prepare=prepare, is_resumed=is_resumed, is_for_gpu=is_for_gpu)
     train_set = dataset_of(main.share, train_rows)
     test_set = dataset_of(parts[-1].share, test_rows) if len(test_rows) else None

@@ -43,6 +43,11 @@ class SavedPreparation:
         return self.is_resumed and not len(self.arrays["classes"])
 
     @property
+    def has_standard_targets(self) -> bool:
+        """Whether the weights predict values in units of their deviation."""
+        return bool(np.nan_to_num(self.arrays["target_shift"]).any() or np.any(self.arrays["target_divisor"] != 1))
+
+    @property
     def grids(self) -> GridRecord | None:
         """None for other data than arrays, and for older runs."""
         return GridRecord.from_arrays(self.arrays)
@@ -87,6 +92,12 @@ class SavedPreparation:
                 chosen[column] = known
         return chosen
 
+    def knows_classes(self, present: Targets) -> bool:
+        """Whether the weights were trained on all of these classes."""
+        return present.classes is not None and not not_among(
+            map(str, present.classes), map(str, self.arrays["classes"])
+        )
+
     def targets(self, present: Targets) -> Targets:
         """The encoding of the targets with the saved classes, of which the data may lack some."""
         if self.has_new_weights:
@@ -125,10 +136,10 @@ class SavedPreparation:
 
     def notes_on_scaling(self, prepare: Preparation) -> list[str]:
         """For a job that normalises inputs or targets, unlike the run of its initial weights, or the reverse."""
-        had_units = np.nan_to_num(self.arrays["target_shift"]).any() or np.any(self.arrays["target_divisor"] != 1)
+        has_other_units = self.has_standard_targets != (prepare.targets.units is not None)
         differs = {
             "data.normalize": bool(self.arrays["shift"].ndim) != (prepare.transform.shift is not None),
-            "data.normalize_targets": had_units != (prepare.targets.units is not None) and not self.has_new_weights,
+            "data.normalize_targets": has_other_units and not self.has_new_weights,
         }
         return [
             f"the initial weights were trained with another {name}, so their predictions are wrong at first"

@@ -1,4 +1,4 @@
-"""Notes on targets that may be interpreted wrongly: values taken for classes, and the reverse."""
+"""Targets that may be interpreted wrongly: values taken for classes, and the reverse."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ from hpctrain.data.rows import Rows
 from hpctrain.data.share import Share
 from hpctrain.data.sources.csv_cells import is_missing
 from hpctrain.data.sources.names import shown
+from hpctrain.data.sources.source import Source
 from hpctrain.data.targets import Targets, is_number, spellings
+from hpctrain.errors import DataError
 
 MANY_CLASSES = 1000
 """From this number of different integer targets on, a note says that they may be values."""
 SOME_CLASSES = 20
-"""The same limit if there are not many more samples than classes."""
+"""The same limit if there are not many more samples than classes. More of them may be refused."""
 FEW_VALUES = 10
 """Up to this number of different real targets that are all integers, a note says that they may be classes."""
 FIRST_TARGETS = 1000
@@ -27,6 +29,31 @@ FAR_FROM_ONE = 100
 """Values larger or smaller than 1 by this factor slow down training."""
 _FEW_SAMPLES = 6  # so few may all differ by chance
 _WITH_UNIT = re.compile(r"[<>~≈]?\s*[-+\N{MINUS SIGN}]?[0-9][0-9.,]*\s*[^0-9]+[23]?|[^0-9]+[0-9,]+\.[0-9]+")
+_CLASS_NAME = re.compile(r"(.*[ _.-])?(labels?|class(es)?|category)([ _.-]?(id|idx|index))?", re.IGNORECASE)
+_WIDE_STEP = 20  # between neighbouring targets; even a subset of the classes of ImageNet has smaller ones
+
+
+def check_classes(source: Source, targets: Targets, num_samples: int) -> None:
+    """Raise DataError if the classes may as well be the values of a regression. For jobs that name no loss."""
+    if targets.classes is None or source.is_tokens or source.labels is not None or source.column_use is None:
+        return
+    name, count = source.column_use.target, targets.outputs
+    if targets.classes.dtype.kind == "U":
+        if count > SOME_CLASSES and (doubt := _doubt_on_words(targets.classes.tolist(), num_samples)):
+            raise DataError(f"{source.name}: {doubt}. If they are classes, set training.loss=cross_entropy")
+        return
+    least, greatest = int(targets.classes[0]), int(targets.classes[-1])
+    are_numbered = least in (0, 1) and greatest - least + 1 == count
+    are_rare = _are_rare(count, num_samples) and not are_numbered
+    if source.columns:  # the type of a column says little: a spreadsheet writes 300000.0 as 300000
+        may_be_values = are_rare or (count > SOME_CLASSES and not (are_numbered and _CLASS_NAME.fullmatch(name)))
+    else:
+        may_be_values = count > SOME_CLASSES and greatest - least > _WIDE_STEP * count
+    if may_be_values:
+        raise DataError(
+            f'{source.name}: the target "{name}" has {count:,} different whole numbers, from {least:,} to '
+            f"{greatest:,}. Set training.loss=mse for values, or training.loss=cross_entropy for classes"
+        )
 
 
 def notes_on_targets(
@@ -43,7 +70,7 @@ def notes_on_targets(
         most = min(MANY_CLASSES, max(len(train_rows) // 2, SOME_CLASSES))
         are_many = targets.outputs > most or (share.source.labels is None and _are_rare(targets.outputs, num_samples))
         note = f"{targets.outputs:,} different whole numbers as targets, used as classes; for a regression set "
-        notes = [f"{note}training.loss=mse"] if are_many and not share.source.is_tokens else []
+        notes = [f"{note}training.loss=mse"] if are_many and predicts == "auto" and not share.source.is_tokens else []
     return [note_about(share.source.name, note) for note in notes]
 
 
@@ -62,26 +89,31 @@ def _on_words(words: list[str], num_samples: int, *, is_table: bool) -> list[str
         notes.append(
             warning("class-of-gaps", f"a class is called {' and '.join(gaps)}: if this marks missing labels, {advice}")
         )
+    if doubt := _doubt_on_words(words, num_samples):
+        notes.append(warning("targets-not-classes", doubt))
+    return notes
+
+
+def _doubt_on_words(words: list[str], num_samples: int) -> str:
+    """Why these words may be no classes; empty if they seem to be."""
     no_numbers = [word for word in words if not is_number(word)]
     with_unit = [word for word in no_numbers if _WITH_UNIT.fullmatch(word)]
     are_rare = _are_rare(len(words), num_samples)
     count = f"{len(words):,} classes for {num_samples:,} samples"
     if 2 * len(with_unit) > len(words) and (are_rare or len(words) > FEW_VALUES):
-        doubt = (
+        return (
             f'{count}: targets such as "{with_unit[0]}" are words, so each is a class; to predict values, write '
             "numbers without a unit"
         )
-    elif 0 < 2 * len(no_numbers) < len(words) - len(no_numbers):
+    if 0 < 2 * len(no_numbers) < len(words) - len(no_numbers):
         odd = shown([f'"{word}"' for word in no_numbers])
-        doubt = f"{count}: all are numbers except {odd}; correct that if the targets are values"
-    elif are_rare:
-        doubt = (
+        return f"{count}: all are numbers except {odd}; correct that if the targets are values"
+    if are_rare:
+        return (
             f'{count}, such as "{words[0]}": a model cannot learn a class from one sample; check that data.target is '
             "not a name, a date or free text"
         )
-    else:
-        return notes
-    return [*notes, warning("targets-not-classes", doubt)]
+    return ""
 
 
 def _on_values(share: Share, train_rows: Rows, targets: Targets, predicts: str, is_normalized: bool) -> list[str]:

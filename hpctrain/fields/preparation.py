@@ -38,12 +38,12 @@ def prepare(
     trained = replace(trained, trains_on_test_times=False)
     if data.anomalies and climatology.cyclic:
         trained = _with_anomalies(trained)
-    reached = extremes.reached_bounds(split.scaling)
     if data.bounds != "none":
+        reached = extremes.reached_bounds(split.scaling)
         given = data.bounds if isinstance(data.bounds, dict) else {}
         bounds = chosen_bounds(series.schema, reached, ranks.once(series.valid_ranges), given)
         trained = replace(trained, bounds=bounds if np.isfinite(bounds).any() else None)
-    notes = [*_advice(trained, reached, data, model)]
+    notes = [*_advice(trained, data)]
 
     if initial and initial.inputs_in_words() == trained.inputs_in_words():
         trained = replace(
@@ -74,7 +74,7 @@ def _with_anomalies(trained: TrainedFields) -> TrainedFields:
     return replace(trained, scaling=scaling, anomaly_share=deviation / whole)
 
 
-def _advice(trained: TrainedFields, reached: np.ndarray, data: Data, model: Model) -> Iterator[str]:
+def _advice(trained: TrainedFields, data: Data) -> Iterator[str]:
     assert trained.climatology
     schema, cyclic = trained.schema, trained.climatology.cyclic
     if cyclic and not data.anomalies:
@@ -90,13 +90,6 @@ def _advice(trained: TrainedFields, reached: np.ndarray, data: Data, model: Mode
             "past-forcings",
             f"a step sees {listed(forcings)} only up to its start: data.future_forcings=true adds the predicted time",
         )
-    if data.bounds == "none" and np.isfinite(reached).any():
-        yield named_note(
-            "unbounded",
-            f'the data have {bounds_in_words(schema, reached)}, but forecasts keep that only with data.bounds="auto"',
-        )
-    if schema.is_global and not (model.wrap or model.factory):
-        yield "the grid is global, but the U-Net joins its eastern and western edge only with model.wrap=true"
 
 
 def choices_in_words(trained: TrainedFields, model: Model) -> list[str]:

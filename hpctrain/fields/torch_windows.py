@@ -27,7 +27,7 @@ from hpctrain.launch.environment import detect_launcher
 
 _SETTINGS = {
     *("test_fraction", "test_path", "test_select", "select", "dimensions", "series", "future_forcings"),
-    *("netcdf", "legacy_reading", "decoded_copy"),
+    *("netcdf", "unwritten", "legacy_reading", "decoded_copy"),
 }
 _READING = threading.Lock()  # neither the caches nor the netCDF library are safe beside the thread that reads ahead
 
@@ -103,7 +103,8 @@ class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
             group: the result of `hpctrain.init()`. Every rank must then make the call. The ranks read the data once
                 together, and share a decoded copy on each node. Default: this process reads alone.
             settings: further settings of the section `data`: `test_fraction`, `test_path`, `test_select`, `select`,
-                `dimensions`, `series`, `future_forcings`, `netcdf` and `decoded_copy`. See docs/reference/settings.md.
+                `dimensions`, `series`, `future_forcings`, `netcdf`, `unwritten` and `decoded_copy`. See
+                docs/reference/settings.md.
 
         Returns:
             The pair `(training, validation)`, as `Task.datasets` needs it. The second is None if no data is held out.

@@ -31,7 +31,7 @@ def add_unstored(unstored: Unstored, file: Path, codings: Mapping[str, Coding]) 
             arrays: dict[str, Any] = {name: group[name] for name in codings if name in group}
         for name, array in arrays.items():
             if array.shape and (lack := lack_of_chunks(_stored_chunks(array, file / name), array.shape, array.chunks)):
-                unstored.add_fill(f'{file}: "{name}" {lack}', array.fill_value or 0, codings[name])
+                unstored.add_fill(f'{file}: "{name}" {lack}', array.fill_value or 0, codings[name], is_usual=True)
     elif codings and file.is_file() and find_spec("h5py"):
         import h5py
 

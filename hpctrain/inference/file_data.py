@@ -31,7 +31,7 @@ def open_labelled(job: Job, preparation: Mapping[str, np.ndarray], path: str, wo
     saved = SavedPreparation(preparation, {}, is_resumed=True)
     settings = settings_for(job, path) if path else job.data
     opener = _NewJobData if path else JobData
-    source = opener(settings, job.training, job.predicts, job.sees_images, job.draws, saved, keeps_test_reader=True)
+    source = replace(opener.of(job, saved, keeps_test_reader=True), settings=settings)
     data = source.open(world, mesh, None, Retries(settings.retries, settings.timeout_seconds))
     if data.test is None:
         raise DataError("the run has no validation data: name labelled data with --data")

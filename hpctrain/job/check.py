@@ -127,7 +127,7 @@ def _data(job: Job) -> Iterator[Problem]:
             yield Problem((name,), f'{name} is "{path}", but there is no such file or folder (in {Path.cwd()})')
     predicts_no_values = job.predicts in ("classes", "inputs") or job.draws or job.reads_text
     predicts_no_values = predicts_no_values or job.loss == "binary_cross_entropy"
-    if data.normalize_targets != "none" and predicts_no_values:
+    if data.normalize_targets == "standard" and predicts_no_values:
         text = f'data.normalize_targets is "{data.normalize_targets}", but this job predicts no values: omit it'
         yield Problem(("data.normalize_targets", "training.loss", "model.kind"), text)
 

@@ -18,8 +18,9 @@ def defaults_of_fields(value_of: Callable[[str], Any]) -> dict[str, Any]:
     if value_of("task.kind") != "field_forecast":
         return {}
     defaults = {"data.source": "fields", "data.split": "time", "optimizer.name": "adam", "optimizer.lr": 0.002}
+    defaults["data.bounds"] = "auto"
     if not value_of("model.factory"):
-        defaults["model.kind"] = "unet"
+        defaults |= {"model.kind": "unet", "model.wrap": True}
     if not value_of("training.batch_per_rank"):
         defaults["training.batch_size"] = 16
     return defaults

@@ -122,6 +122,11 @@ class Job(Section):
         return "auto" if self.loss == "auto" else LOSSES[self.loss].targets
 
     @property
+    def may_be_regression(self) -> bool:
+        """Whether the loss is the squared error of the targets, or the data decide that."""
+        return self.loss in ("auto", "mse") and not (self.draws or self.reads_text)
+
+    @property
     def draws(self) -> bool:
         """Whether the model generates samples of the classes in the data."""
         return self.model.kind == "gan" and not self.model.factory

@@ -23,6 +23,9 @@ OTHER_ROWS = (
 )
 MIXED_ROWS = f"{OTHER_ROWS}. For ranges of rows, set data.partition=range"
 
+EARLIER_DATA_DEFAULTS = {"normalize_targets": "none", "augment": "crop_flip"}
+"""The defaults of the section `data` in format 1, where they differ from today's."""
+
 _TUNED_WITH_OLD_RECORDS = ("causal_lm", "text_classification", "image_classification")
 _SINCE_0_2 = (
     "metrics.jsonl has no accuracy for a regression, predict --keep writes the times of netCDF as dates, and new "
@@ -80,8 +83,18 @@ def _to_format_2(stored: Mapping[str, Any]) -> dict[str, Any]:
     for reader in ("files", "netcdf", "reading", "records"):
         if value := data.pop(f"legacy_{reader}", False):
             readers.append("listing" if value == "listing" else reader)
+    task = content.get("task", {})
+    has_task = task.get("kind") or task.get("factory")
+    if data.get("path") or data.get("mix") or has_task:
+        readers.append("unchecked")
     if readers:
-        data["earlier_readers"] = readers
+        content.setdefault("data", data)["earlier_readers"] = readers
+
+    # Where an earlier default had no effect, it would now count as a setting that does not fit the job.
+    if task.get("kind") != "image_classification":
+        data.pop("augment", None)
+    if has_task:
+        data.pop("normalize_targets", None)
 
     if data.pop("legacy_partition", False):
         differences[LOST_PARTITION] = MIXED_ROWS
@@ -120,6 +133,9 @@ def _when_lacking(stored: Mapping[str, Any]) -> dict[str, Any]:
         values["data.labelled"] = True
     if "source" in data:
         values["data.order"] = "sorted"
+        values["data.normalize_targets"] = "none"
+    if kind == "field_forecast":
+        values |= {"data.bounds": "none", "model.wrap": False}
     if data.get("order") == "chunks":
         values["data.chunk_order"] = "lanes"
     if "epochs" in training:

@@ -11,6 +11,8 @@ def stored_conditions(settings: Mapping[str, Any], source: str) -> dict[str, Any
     conditions = dict(settings)
     readers = conditions.pop("earlier_readers", ())
     conditions |= {f"legacy_{reader}": True for reader in ("netcdf", "records") if reader in readers}
+    if conditions.get("normalize_targets") == "none":  # the default up to 0.7.0
+        del conditions["normalize_targets"]
     # The findings of 0.3.0 name neither of these, and those of 0.4.0 only the first. They hold only for their readers.
     if "files" not in readers and source in ("csv", "images"):
         conditions["legacy_files"] = "listing" if "listing" in readers else False

@@ -23,6 +23,21 @@ def migrated(stored: Mapping[str, Any]) -> dict[str, Any]:
     return _to_format_2(stored) if stored.get("format", 1) == 1 else dict(stored)
 
 
+def _without_defaults(settings: Mapping[str, Any], swept: Mapping[str, Any]) -> dict[str, Any]:
+    """Runs are recognised by the settings that differ from their defaults, and some defaults have changed."""
+    changed = {name: swept[name] for name in ("data.normalize_targets", "data.augment") if name in swept}
+    if settings.get("task.kind") == "field_forecast":
+        given = [*settings, *swept]
+        if not any(name.startswith("data.bounds") for name in given):
+            changed["data.bounds"] = "auto"
+        if "model.wrap" not in given and "model.factory" not in given:
+            changed["model.wrap"] = "true"
+    today = {**settings, **changed}
+    if today.get("data.augment") == "none":
+        del today["data.augment"]
+    return today
+
+
 def _to_format_2(stored: Mapping[str, Any]) -> dict[str, Any]:
     # A swept value stays: without it, two runs would have the same settings.
     swept = {name for run in stored["runs"] for name in run["swept"]}
@@ -34,5 +49,5 @@ def _to_format_2(stored: Mapping[str, Any]) -> dict[str, Any]:
         if shares_table and not settings.get("task.kind") and "data.partition" not in settings:
             had_ranges |= settings.get(LOST_PARTITION, partition_by_default) == "true"
         kept = {name: value for name, value in settings.items() if name in swept or not is_removed(name)}
-        runs.append({**run, "settings": kept})
+        runs.append({**run, "settings": _without_defaults(kept, run["swept"])})
     return {"format": 2, "runs": runs, "differences": [MIXED_ROWS] if had_ranges else []}

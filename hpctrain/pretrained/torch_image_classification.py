@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,7 @@ from hpctrain.data.sources.catalog import PackedList
 from hpctrain.data.sources.decoded_array import DecodedArray
 from hpctrain.data.sources.encrypted import EncryptedPath, share_data_keys
 from hpctrain.data.sources.files import Place, num_bytes, parts_below, place_of, reading
-from hpctrain.data.sources.image_files import LegacyReader, list_images, read_image
+from hpctrain.data.sources.image_files import LegacyReader, list_images, read_image, refuse_dim
 from hpctrain.errors import DataError
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.pretrained.kept_images import KeptImages, sampled_rows, sizes_of, slot_pixels
@@ -36,11 +36,16 @@ class LabelledImages:
     """Pairs of the model's input and a class."""
 
     def __init__(
-        self, root: Place, files: PackedList, numbers: Mapping[str, int], inputs: ImageInputs, legacy: LegacyReader = ""
+        self,
+        root: Place,
+        files: PackedList,
+        numbers: Mapping[str, int],
+        inputs: ImageInputs,
+        read: Callable[..., Any] = read_image,
     ) -> None:
-        """`files`: names below `root`, each with its label."""
+        """`files`: names below `root`, each with its label. `read`: like `read_image`."""
         self._root, self._files, self._numbers, self._inputs = root, files, numbers, inputs
-        self._legacy = legacy
+        self._read = read
         self._kept: KeptImages | None = None
 
     def __len__(self) -> int:
@@ -50,7 +55,7 @@ class LabelledImages:
         name, label = self._files[index]
         image = self._kept.get(index) if self._kept else None
         if image is None:
-            image = self._inputs.prepare(read_image(self._root / name, self._inputs.shrink_to, legacy=self._legacy))
+            image = self._inputs.prepare(self._read(self._root / name, self._inputs.shrink_to))
             if self._kept:
                 self._kept.put(index, image)
         return self._inputs.finish(image), self._numbers[label]
@@ -129,9 +134,9 @@ class ImageClassification(Classifier):
         self.fingerprint["names or sizes of the images"] = checksum
         self._sides = self._split(
             LabelledImages(
-                root, train, numbers, ImageInputs(self.preprocessor, data.augment, data.shrink_to), self._legacy
+                root, train, numbers, ImageInputs(self.preprocessor, data.augment, data.shrink_to), self._read
             ),
-            LabelledImages(test_root, test, numbers, self._test_inputs, self._legacy),
+            LabelledImages(test_root, test, numbers, self._test_inputs, self._read),
             test_checksum,
         )
         return self._sides
@@ -139,6 +144,10 @@ class ImageClassification(Classifier):
     @property
     def _legacy(self) -> LegacyReader:
         return "tuning" if self._data.legacy_files is True or self._data.legacy_records else ""
+
+    @property
+    def _read(self) -> Callable[..., Any]:
+        return partial(read_image, legacy=self._legacy, is_unchecked=self._data.is_unchecked)
 
     def _list(self, root: Place, *, has_classes: bool) -> PackedList:
         """The name and the size of each image below a folder. All ranks."""
@@ -151,8 +160,11 @@ class ImageClassification(Classifier):
                     has_classes=has_classes,
                     legacy=self._legacy,
                     legacy_reading=self._data.legacy_reading,
+                    is_unchecked=self._data.is_unchecked,
                     walk=walk,
                 )
+                if has_classes and not self._data.is_unchecked:
+                    refuse_dim(root, images)
                 return PackedList(("/".join(parts_below(root, file)), num_bytes(file)) for file in images), notes
 
         sizes, notes = self._ranks.once(find)
@@ -194,7 +206,7 @@ class ImageClassification(Classifier):
 
     def collate_records(self, records: list[CorpusRecord]) -> Any:
         """All get the first class, which nothing reads."""
-        images = (read_image(_image_of(record), legacy=self._legacy) for record in records)
+        images = (self._read(_image_of(record)) for record in records)
         return self.collate([(self._test_inputs(image), 0) for image in images])
 
 

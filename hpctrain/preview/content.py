@@ -41,9 +41,7 @@ def preview_of(job: Job) -> Preview:
 
 
 def _of_files(job: Job) -> Preview:
-    data = JobData(
-        job.data, job.training, job.predicts, job.sees_images, job.draws, keeps_test_reader=True
-    ).open_alone()
+    data = JobData.of(job, keeps_test_reader=True).open_alone()
     reader = data.train_reader
     maps = first_maps(reader) if reader and not job.draws else []
 

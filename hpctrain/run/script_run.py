@@ -60,7 +60,7 @@ class ScriptRun:
         """`options`: those of `batch_source` that the script gives."""
         loop, run = self.loop, self._run
         loop.draws.compare_seeds()
-        readable = readable_dataset(dataset, batch_size, options, loop.note_once, is_private=bool(loop.private))
+        readable = readable_dataset(dataset, batch_size, options, is_private=bool(loop.private))
         self._has_table |= isinstance(readable, ArrayTable)
         loop.checks.on_dataset(readable, options)
 

@@ -28,7 +28,7 @@ from hpctrain.launch.user_script import UserScript, mpirun_for, split_script
 from hpctrain.run_dir.trust import check_writers
 from hpctrain.slurm.interpreter_flags import add_interpreter_flags, interpreter_and_launcher
 from hpctrain.slurm.ranks_python import starts_container
-from hpctrain.sweep.changes import earlier_readers, is_backup_of_other_job
+from hpctrain.sweep.changes import earlier_data, is_backup_of_other_job
 from hpctrain.sweep.edited_inputs import edited_inputs
 from hpctrain.sweep.grid import Grid, add_sweep_flags
 from hpctrain.sweep.record import SWEEP, SweepRecord, SweepRun
@@ -144,7 +144,7 @@ def _run(grid: Grid, record: SweepRecord, supervisors: dict[RunSlot, list[str]])
     slots = list(supervisors)
     runs = record.add(grid.points)
     points = {run.name: point for run, point in zip(runs, grid.points, strict=True)}
-    readers = [] if grid.script else earlier_readers(map(record.run_dir, record.runs))
+    earlier = {} if grid.script else earlier_data(map(record.run_dir, record.runs))
 
     def command_of(run: SweepRun, slot: RunSlot) -> str:
         point, run_dir = points[run.name], record.run_dir(run)
@@ -155,7 +155,8 @@ def _run(grid: Grid, record: SweepRecord, supervisors: dict[RunSlot, list[str]])
         if grid.script or point.job.has_own_model:
             record.journals.mkdir(mode=0o700, exist_ok=True)  # it gets copies of files from anywhere
             words.insert(0, f"--journal={record.journals.absolute() / run.name}")
-        return shell_line([*supervisors[slot], *words, *readers])
+        kept = [f"data.{key}={value}" for key, value in earlier.items() if key not in point.job.data.model_fields_set]
+        return shell_line([*supervisors[slot], *words, *kept])
 
     variables = {environment.SETTINGS: ""}  # the points have them already
     if grid.job_text is not None:

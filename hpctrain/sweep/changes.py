@@ -9,7 +9,7 @@ from typing import Any
 
 from hpctrain.errors import HpctrainError
 from hpctrain.job.record import JobRecord, read_record
-from hpctrain.migrations.job import may_be_guessed
+from hpctrain.migrations.job import EARLIER_DATA_DEFAULTS, may_be_guessed
 from hpctrain.run.start.choose_services import evidence_with_backup
 from hpctrain.run.start.evidence import read_evidence
 from hpctrain.run_dir.run_dir import RunDir
@@ -30,14 +30,17 @@ def changed_settings(record: JobRecord, asked: Mapping[str, Any]) -> Values:
     }
 
 
-def earlier_readers(run_dirs: Iterable[RunDir]) -> list[str]:
-    """The setting with which further runs read their data as the recorded ones do, if these all read them alike."""
-    found = set()
+def earlier_data(run_dirs: Iterable[RunDir]) -> dict[str, str]:
+    """The keys of `data` with which further runs get their data as the recorded ones do, if these all agree."""
+    found: dict[str, set[str]] = {key: set() for key in ("earlier_readers", *EARLIER_DATA_DEFAULTS)}
     for run_dir in run_dirs:
         with suppress(OSError, HpctrainError):  # it has not begun, or its own start will say what is damaged
             record = read_record(run_dir.job, run_dir.job.read_text("utf-8-sig", "replace"))
-            found.add(",".join(record.settings.get("data.earlier_readers", ())))
-    return [f"data.earlier_readers=[{readers}]" for readers in found if readers and len(found) == 1]
+            readers = ",".join(record.settings.get("data.earlier_readers", ()))
+            found["earlier_readers"].add(readers and f"[{readers}]")
+            for key, default in EARLIER_DATA_DEFAULTS.items():
+                found[key].add(default if readers and record.settings.get(f"data.{key}") == default else "")
+    return {key: value for key, values in found.items() for value in values if value and len(values) == 1}
 
 
 def changed_arguments(record: JobRecord, run: SweepRun, *, counts_missing: bool) -> Values:

@@ -147,7 +147,7 @@ def workload_alone(job: Job) -> AbstractContextManager[Workload]:
         from hpctrain.train.tasks.torch_task_workload import task_workload_alone
 
         return task_workload_alone(job)
-    data = JobData(job.data, job.training, job.predicts, job.sees_images, job.draws).open_alone()
+    data = JobData.of(job).open_alone()
     if job.has_own_module:
         from hpctrain.train.tasks.torch_factory_job import factory_workload
 

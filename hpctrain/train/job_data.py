@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 from hpctrain.base.formatting import size
 from hpctrain.collectives.group import Group
@@ -17,7 +17,7 @@ from hpctrain.data.share import LoadRows, read_rows
 from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import DataError, StoreUnavailableError
-from hpctrain.job.settings import Data, Training
+from hpctrain.job.settings import Data, Job, Training
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.train.free_memory import Room
@@ -39,6 +39,7 @@ class JobData:
         predicts, sees_images, draws: see the properties of `Job`.
         saved: the preparation of the weights that the job starts from.
         keeps_test_reader: see `OpenedData`.
+        standardizes_values: see `open_data`.
         storage, load: see `open_data`; `open` sets them.
         has_gpu: whether this rank will compute on one.
     """
@@ -50,9 +51,30 @@ class JobData:
     draws: bool
     saved: SavedPreparation | None = None
     keeps_test_reader: bool = False
+    standardizes_values: bool = False
     storage: NodeStorage | None = None
     load: LoadRows = read_rows
     has_gpu: Callable[[], bool] = lambda: False
+
+    @classmethod
+    def of(
+        cls,
+        job: Job,
+        saved: SavedPreparation | None = None,
+        *,
+        keeps_test_reader: bool = False,
+        is_resumed: bool = False,
+    ) -> Self:
+        """The data of this job. `is_resumed`: also from a checkpoint that has no preparation."""
+        # A user's model may expect the targets as they are, as one that ends in a sigmoid does.
+        standardizes = not job.has_own_model and bool(job.data.path)
+        if saved is None:
+            standardizes = standardizes and not (job.training.initial_weights or is_resumed)
+        elif not len(saved.arrays["classes"]):  # the weights of a classifier have learned no values
+            standardizes = saved.has_standard_targets
+        standardizes = standardizes and job.may_be_regression and not job.privacy.is_on
+        facts = job.predicts, job.sees_images, job.draws
+        return cls(job.data, job.training, *facts, saved, keeps_test_reader, standardizes)
 
     def open(self, world: Group, mesh: Mesh, staged: StagedCopies | None, retries: Retries) -> OpenedData:
         """All ranks. Those of a replica get the same samples. Reads from copies if there are some."""
@@ -119,6 +141,8 @@ class JobData:
             open_data,
             dtype=self.training.dtype,
             predicts=self.predicts,
+            standardizes_values=self.standardizes_values,
+            needs_classes=self.draws,
             for_images=self.sees_images,
             free_bytes=room.rank_bytes,
             world=world,

@@ -86,6 +86,8 @@ def resume(
     """
     now = trainer.state
     fixed = {key: now[key] for key in (*_POSITION, *_SELECTED_BY, *_PREPARED_BY) if key in now}
+    if fixed.get("normalize_targets") == "auto":  # it has followed the checkpoint
+        del fixed["normalize_targets"]
     _check_position(checkpoint.state, fixed)
     if changed == "refuse" and _is_of_first_release(checkpoint):
         check_class_order(trainer.data.preparation)

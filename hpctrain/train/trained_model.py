@@ -73,6 +73,7 @@ class TrainedModel:
     _ignores_unseen: bool = False
     _grids: GridRecord | None = None
     _legacy_files: bool = False
+    _is_unchecked: bool = False
 
     @property
     def _decoding(self) -> Decoding:
@@ -167,7 +168,8 @@ class TrainedModel:
             return np.array([[*text.ljust(shape[0], b"\0")] for text in texts])
         model_shape = self._prepare.transform.shape
         if is_image_shape(model_shape) and (images := _listed(samples, _is_image)):
-            return np.stack([decode_image(image, model_shape, legacy_reader(self._legacy_files)) for image in images])
+            legacy = legacy_reader(self._legacy_files)
+            return np.stack([decode_image(one, model_shape, legacy, self._is_unchecked) for one in images])
         table = _named_columns(samples) if self.features else None
         what = 'samples without names of columns, as in {"column": [...]}' if self.features else "samples"
         marks = Marks(self._missing_marks)
@@ -309,6 +311,7 @@ def load_model(
     kinds = draw, decoding.is_binary, job.reads_text
     model = TrainedModel(module, checkpoint.step, features, prepare, compute, job.reconstructs, *shapes, *kinds)
     model = replace(model, _grids=GridRecord.from_arrays(arrays), _legacy_files=job.data.legacy_files is True)
+    model = replace(model, _is_unchecked=job.data.is_unchecked)
     marks = trained_marks(job.data, arrays).setting
     return replace(model, _missing_marks=marks, _ignores_unseen=job.data.unseen_categories == "ignore")
 

@@ -290,6 +290,9 @@ def choose_arrays(
         ignore=tuple(name_for(role, name, places) for name in options.ignore),
         split_column=name_for(role, options.split_column, places),
     )
+    used = [*filter(None, (*asked.features, asked.target))]
+    if options.trained_shape and asked.features and not options.is_unchecked and _have_tests(used, places):
+        asked = replace(asked, features=tuple(map(name_in_tests, asked.features)), target=name_in_tests(asked.target))
     other: Role = "test" if role == "train" else "train"
     for_others = {
         f"{name.removesuffix('_train')}{end}" for name in places for end in _VALIDATION if name.endswith("_train")
@@ -317,11 +320,14 @@ def choose_arrays(
 def array_source(
     options: SourceOptions, names: Names, chosen: Selection, load: Callable[[str], RowArray], notes: Sequence[str] = ()
 ) -> ArraySource:
-    """The selected arrays as samples. They have test data if there is an `x_test` for each `x_train`."""
+    """The selected arrays as samples. They have test data if there is an `x_test` for each `x` or `x_train`."""
     features = {name: load(name) for name in chosen.features}
     target = (chosen.target, load(chosen.target)) if chosen.target else None
     used = [*features, chosen.target] if chosen.target else features
-    has_test = options.role == "train" and all(name_for("test", name, names.places) != name for name in used)
+    has_test = all(name_for("test", name, names.places) != name for name in used)
+    has_test = options.role == "train" and (has_test or (_have_tests(used, names.places) and not options.is_unchecked))
+    if not has_test and (unused := [f'"{name}"' for name in map(name_in_tests, used) if name in names.places]):
+        notes = [*notes, f"no test data are taken from {shown(unused)}"]
     aligner = Aligner(options.trained_grids, options.other_grid)
     features, target = aligner.arrays(features, target)
     aligner.check(names.where)
@@ -337,6 +343,15 @@ def array_source(
     if options.split_column and options.role == "train":
         source.split_array = load(names.pick(name_for("train", options.split_column, names.places)))
     return source
+
+
+def name_in_tests(name: str) -> str:
+    """`x_test` for `x` and for `x_train`. An empty name stays empty."""
+    return name and f"{name.removesuffix('_train')}_test"
+
+
+def _have_tests(used: Collection[str], names: Collection[str]) -> bool:
+    return all(name_in_tests(name) in names for name in used)
 
 
 def name_for(role: Role, name: str, names: Collection[str]) -> str:

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.base.notes import named_note, warning
+from hpctrain.base.notes import named_note
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
 from hpctrain.data.rows import chunks_of
@@ -28,6 +28,7 @@ from hpctrain.data.sources.csv_numbers import NumberFormat, as_plain, is_ambiguo
 from hpctrain.data.sources.csv_positions import names_by_position
 from hpctrain.data.sources.csv_quotes import NUM_SAMPLED_RECORDS, quoted_columns, stored_cells
 from hpctrain.data.sources.csv_table import HEAD_RECORDS, CsvTable, find_table
+from hpctrain.data.sources.csv_totals import find_totals
 from hpctrain.data.sources.files import Place
 from hpctrain.data.sources.marks import Marks, usual_marks_at
 from hpctrain.data.sources.names import (
@@ -56,7 +57,6 @@ _SHOWN_CHARACTERS = 60
 _MARK_CHARACTERS = 16  # no usual mark of a missing value is longer
 _LONG_WORD, _MOST_PADDED_BYTES = 10_000, 2**28
 _RECORDS_FOR_ADVICE = 10_000
-_TOTAL = re.compile(r"((grand )?totals?|sum|summe|gesamt|totale|totaal|average|mean):?", re.IGNORECASE)
 _SPECIAL = re.compile(r"[^-+.eE0-9]")
 _NAN_OF_C = re.compile(r"\s*[+-]?nan\(\w*\)\s*", re.IGNORECASE)  # predictions accept it
 _TARGET_NAMES = ("label", "labels", "target")
@@ -83,7 +83,7 @@ class Csv(Source):
         content = read_content(path, options.encoding, options.catalog, options.is_streamed)
         self._options, self.marks = options, options.marks
         self.has_raw_targets = self.marks.setting == "auto"
-        self._has_empty_rows = False
+        self._has_empty_rows, self._num_totals = False, 0
         self._latest: tuple[Indices, dict[int, str], Any] = np.empty(0, np.int64), {}, None
         self._text_places: set[int] = set()
         table = find_table(content.text, self.name, options)
@@ -113,16 +113,15 @@ class Csv(Source):
         if spacers:
             facts.append(f"empty columns without a name are left out ({shown(spacers)})")
         facts += self._find_number_format(options, head)
-        totals = options.catalog.get("totals", self._on_totals)
-        note = f"{path}: {'; '.join([*facts, *totals, *chosen.notes])}"
-        self.notes = (*content.notes, warning("row-of-sums", note) if totals else named_note("csv-layout", note))
+        facts += self._settle_totals(options)
+        self.notes = (*content.notes, named_note("csv-layout", f"{path}: {'; '.join([*facts, *chosen.notes])}"))
         if options.empty_rows != "none" and self._index.has_blank_lines:
             catalog, at_end = options.catalog.get("with empty rows", Catalog), options.empty_rows == "all"
             self._index = self._index.with_empty_rows(self._first, self._width, catalog, at_end=at_end)
             self._first, self._has_empty_rows = 0, True
 
     def __len__(self) -> int:
-        return len(self._index) - self._first
+        return len(self._index) - self._first - self._num_totals
 
     def read(self, rows: Indices) -> tuple[np.ndarray, np.ndarray]:
         """Samples at these ascending rows.
@@ -258,13 +257,22 @@ class Csv(Source):
         example = next((cell for cell in cells if "." in cell and is_ambiguous(cell)), "") if is_open else ""
         return [f'"{example}" is read with a decimal point; if it has thousands, set data.decimal=","'] * bool(example)
 
-    def _on_totals(self) -> list[str]:
-        """A note if the last sample seems to be the sum of the others, as spreadsheets add it."""
-        last = len(self._index) - 1
-        words = [cell for cells in self._whole(np.array([last])) for cell in cells if _TOTAL.fullmatch(cell.strip())]
-        if not words or last <= self._first:
+    def _settle_totals(self, options: SourceOptions) -> list[str]:
+        """Drop or refuse rows of totals; returns what the user should know. To predict such a row does no harm."""
+        is_predicted = bool(options.trained_shape) and options.targets != "read"
+        if options.totals == "keep" or is_predicted or (options.is_unchecked and options.totals == "refuse"):
             return []
-        return [f'line {self._index.line(last):,} ("{words[0]}") is used as a sample: remove it if it holds sums']
+        find = partial(find_totals, self._index, self._first, self._width, self.number_format)
+        record = options.catalog.get("totals", find)
+        if record is None:
+            return []
+        if options.totals == "refuse":
+            raise DataError(
+                f"{self._line(record)} ({_shown(self._index.cells(np.array([record]))[0])}) has the sums or means of "
+                "the rows above it. Set data.totals=drop to leave it out, or data.totals=keep if it is a sample"
+            )
+        self._num_totals = len(self._index) - record
+        return [f"the totals from line {self._index.line(record):,} on are left out"]
 
     def _read_head(self, options: SourceOptions, table: CsvTable) -> tuple[list[str], list[str]]:
         """The names of the columns, and a description of their origin.

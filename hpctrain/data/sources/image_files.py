@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import io
 import re
-from collections import Counter
+import sys
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -28,6 +29,10 @@ _NO_IMAGES = {".h5", ".hdf", ".ps", ".eps", ".mpg", ".mpeg"}  # Pillow knows the
 _GREY_MODES = ("1", "L", "LA")
 _WHITE_16_BITS = 65_535
 _NUM_SAMPLED_IMAGES = 16
+_NUM_SAMPLED_TIFFS = 1024
+_PLAIN_ENDINGS = (".jpg", ".jpeg", ".jfif", ".bmp")  # of formats with neither 16 bits nor pages
+_FEWEST_LEVELS = 32  # of 256, that the brightest of some 16-bit images must span if only 8 bits are read
+_16_BITS = re.compile(r";16([BLN])")  # in the arguments of a decoder, with the order of the bytes
 
 
 def list_images(
@@ -36,11 +41,13 @@ def list_images(
     has_classes: bool,
     legacy: LegacyReader = "",
     legacy_reading: bool = False,
+    is_unchecked: bool = False,
     walk: Callable[[Place, tuple[str, ...]], FolderListing] = list_folder,
 ) -> tuple[list[Place], tuple[str, ...]]:
     """The images below a folder in the order of their names, and notes. Raises DataError if there are none.
 
     With `has_classes`, only those in subfolders, whose names are the classes. `walk`: see `Data.legacy_records`.
+    `is_unchecked`: see `Data`.
     """
     pillow = _pillow()
     endings = {ending for ending, kind in pillow.registered_extensions().items() if kind in pillow.OPEN} - _NO_IMAGES
@@ -64,19 +71,12 @@ def list_images(
         raise DataError(f"{root} contains no {what}: expected {example}*.png or *.jpg; {listing.describe()}")
     notes = [*_notes_on_classes(root, images)] if has_classes else []
     notes += listing.notes_on_rest(images)
-    if _has_16_bits(images[0]):
-        if legacy in ("", "listing"):
-            _refuse_black(root, images)
-        notes.append(
-            f"{root}: of 16 bits per colour, the highest 8 are read. If the images use only a part of the range up to "
-            f"{_WHITE_16_BITS:,}, rescale them"
-        )
+    if not is_unchecked:
+        _refuse_stacks(images)
     endings_read = Counter(file.suffix.lower() for file in images)
     if not legacy and len(endings_read) > 1 and endings_read.keys() - _LEGACY_ENDINGS:  # such as masks, or icons
         counts = ", ".join(f"{count:,} {ending}" for ending, count in endings_read.most_common())
         notes.append(f"{root}: all of these files are read as samples: {counts}")
-    if _has_frames(images[0]):
-        notes.append(f"{images[0]} has several frames or pages: of each such file, only the first is read")
     return images, (*notes,)
 
 
@@ -117,56 +117,176 @@ def _notes_on_classes(root: Place, images: Sequence[Place]) -> Iterator[str]:
         yield f"{root}: the classes include {shown(marked)}; to leave a folder out, begin its name with a dot"
 
 
-def _has_16_bits(file: Place) -> bool:
-    """False for a damaged file, which the step that reads it reports."""
-    with suppress(DataError), _opened(file) as image:
-        # Pillow has no mode for colours of 16 bits, so only the arguments of its decoder show them.
-        return image.mode.startswith("I") or any(re.search(r";16[BLN]", str(tile[3])) for tile in image.tile)
-    return False
+def with_16_bits(images: Sequence[Place]) -> list[Place]:
+    """Those of a sample of the images that have 16 bits per colour."""
+    found = []
+    for file in _sample_of(images):
+        with suppress(DataError), _opened(file) as image:  # whoever reads a damaged file reports it
+            if _has_16_bits(image):
+                found.append(file)
+    return found
 
 
-def _has_frames(file: Place) -> bool:
-    """Cameras add a preview to a photograph, which Pillow calls MPO."""
-    with suppress(DataError), _opened(file) as image:
-        return image.format != "MPO" and bool(getattr(image, "is_animated", False))
-    return False
-
-
-def _refuse_black(root: Place, images: Sequence[Place]) -> None:
-    """Pillow hides the low bits of colours. So a few images stand for all, since one may really be black."""
-    if not any(read_image(file).getbbox() for file in images[:: 1 + len(images) // _NUM_SAMPLED_IMAGES]):
+def refuse_dim(root: Place, images: Sequence[Place]) -> None:
+    """Raise DataError if 16-bit images would lose their picture with 8 bits. One may be dark, so a few decide."""
+    deep, spans = with_16_bits(images), []
+    for file in deep[:: 1 + len(deep) // _NUM_SAMPLED_IMAGES]:
+        with suppress(DataError):
+            darkest, brightest = np.percentile(read_pixels(file), [0.1, 99.9])  # a hot pixel is no picture
+            spans.append(brightest - darkest)
+    if 10 * len(deep) > len(_sample_of(images)) and 0 < max(spans, default=0) < _FEWEST_LEVELS:
         raise DataError(
-            f"the images in {root} have 16 bits per colour, but only values below 256, so they would be black: save "
-            "them with 8 bits"
+            f"the images in {root} have 16 bits per colour, but span only about {max(spans) * 257:,.0f} of the "
+            f"{_WHITE_16_BITS + 1:,} levels. A pretrained model takes 8 bits, which would lose the picture: stretch "
+            "all images by one factor to the whole range, and save them again"
         )
 
 
-def read_image(file: Any, shrink_to: int = 0, *, legacy: LegacyReader = "", keeps_grey: bool = False) -> Any:
+def _sample_of(images: Sequence[Place]) -> list[Place]:
+    """Images whose headers are read before the training: a few of each format, and many of TIFF, which has stacks."""
+    by_ending = defaultdict(list)
+    for file in images:
+        by_ending[file.suffix.lower()].append(file)
+    sample = []
+    for ending, files in by_ending.items():
+        is_local_tiff = ending in (".tif", ".tiff") and not isinstance(files[0], RemotePath)
+        if ending not in _PLAIN_ENDINGS:
+            sample += files[:: 1 + len(files) // (_NUM_SAMPLED_TIFFS if is_local_tiff else _NUM_SAMPLED_IMAGES)]
+    return sample
+
+
+def _has_16_bits(image: Any) -> bool:
+    """Pillow has no mode for colours of 16 bits, so only the arguments of its decoder show them."""
+    tiles = image.tile if image.format in ("PNG", "TIFF") else ()
+    return image.mode.startswith("I") or any(_16_BITS.search(str(tile[3])) for tile in tiles)
+
+
+def _refuse_stacks(images: Sequence[Place]) -> None:
+    """Among pictures from the web, a few animations are usual, and their first frames stand for them."""
+    sample, stacks, animations = _sample_of(images), [], []
+    for file in sample:
+        with suppress(DataError), _opened(file) as image:
+            if _is_stack(image):
+                stacks.append(file)
+            elif image.format in ("GIF", "PNG", "WEBP") and image.is_animated:
+                animations.append(file)
+    endings = {file.suffix.lower() for file in animations}
+    are_alike = 2 * sum(file.suffix.lower() in endings for file in images) > len(images)
+    if stacks or (are_alike and 2 * len(animations) > len(sample)):
+        raise _stack_error((stacks or animations)[0])
+
+
+def _is_stack(image: Any) -> bool:
+    """A smaller second page is a preview, or a level of a pyramid."""
+    if image.format != "TIFF" or not image.is_animated:
+        return False
+    size = image.size
+    image.seek(1)
+    has_same_size = bool(image.size == size)
+    image.seek(0)
+    return has_same_size
+
+
+def _stack_error(file: object) -> DataError:
+    return DataError(
+        f"{file} has several pages or frames, of which only the first would be read. Save each as an image of its own, "
+        'or save the stacks as one array for data.source = "npy"'
+    )
+
+
+def read_pixels(file: Any, *, keeps_grey: bool = False) -> np.ndarray:
+    """As `read_image`, but an array with all bits. 16 bits become float32 from 0 to 255, the range of other images."""
+    with _opened(file) as image:
+        has_16_bits, is_grey = _has_16_bits(image), image.mode.startswith("I")
+        if _is_stack(image):
+            raise _stack_error(file)
+        if not has_16_bits:
+            return np.asarray(_upright_and_opaque(image, file, "", keeps_grey))
+        has_low_bytes = not is_grey and not any("LA;16" in str(tile[3]) for tile in image.tile)  # Pillow cannot swap it
+        values, transparent = _upright(image).astype(np.float32), image.info.get("transparency")
+        mode = image.mode
+    if is_grey:
+        _check_range(values, file)
+        values = values[..., None]
+    elif has_low_bytes:
+        values = 256 * values + _low_bytes(file)
+    else:
+        values *= 257
+    if transparent is not None:
+        values[(values == transparent).all(axis=-1)] = _WHITE_16_BITS
+    values /= 257
+    if mode == "CMYK":
+        values = (255 - values[..., :3]) * (1 - values[..., 3:] / 255)
+    elif mode == "RGBA" and values[..., 3].any():  # see `_opaque`
+        values = values[..., :3] + (255 - values[..., :3]) * (1 - values[..., 3:] / 255)
+    if is_grey:
+        return values[..., 0] if keeps_grey else values.repeat(3, axis=-1)
+    return values[..., :3]
+
+
+def _low_bytes(file: Any) -> np.ndarray:
+    """Pillow keeps only the high byte of a colour. Told that the bytes have the other order, it keeps the low one."""
+    other_order = {"B": ";16L", "L": ";16B", "N": ";16B" if sys.byteorder == "little" else ";16L"}
+
+    def swapped(arguments: Any) -> Any:
+        if isinstance(arguments, str):
+            return _16_BITS.sub(lambda match: other_order[match[1]], arguments)
+        return (swapped(arguments[0]), *arguments[1:])
+
+    with _opened(file) as image:
+        # The tiles are plain tuples before Pillow 11.
+        image.tile = [getattr(tile, "_make", tuple)((*tile[:3], swapped(tile[3]))) for tile in image.tile]
+        return _upright(image)
+
+
+def _upright(image: Any) -> np.ndarray:
+    _turn_upright(image)
+    return np.asarray(image)
+
+
+def _turn_upright(image: Any) -> None:
+    image.load()
+    import_for("images", "PIL.ImageOps", "Pillow").exif_transpose(image, in_place=True)
+
+
+def _check_range(values: np.ndarray, file: object) -> None:
+    if values.min() < 0 or values.max() > _WHITE_16_BITS:
+        raise DataError(f"{file} has pixels outside of 0 to {_WHITE_16_BITS:,}: save it with 8 or 16 bits and no sign")
+
+
+def read_image(
+    file: Any, shrink_to: int = 0, *, legacy: LegacyReader = "", keeps_grey: bool = False, is_unchecked: bool = False
+) -> Any:
     """A file or an image of Pillow as an upright, opaque RGB image with 8 bits. Raises DataError.
 
     With `shrink_to`, a JPEG is decoded at the smallest scale whose sides still have so many pixels.
-    With `keeps_grey`, a greyscale image has the mode "L".
+    With `keeps_grey`, a greyscale image has the mode "L". With `is_unchecked`, a stack gives its first page.
     """
     with _opened(file) as image:
+        if not is_unchecked and _is_stack(image):
+            raise _stack_error(file)
         if shrink_to:
             image.draft(None, (shrink_to, shrink_to))
-        image.load()
-        import_for("images", "PIL.ImageOps", "Pillow").exif_transpose(image, in_place=True)
-        if image.mode == "F":
-            raise DataError(f"{file} has real numbers as pixels, whose range is unknown: save it with 8 or 16 bits")
-        if image.mode.startswith("I"):
-            image = _with_8_bits(image, file, legacy)
-        mode = "L" if keeps_grey and image.mode in _GREY_MODES else "RGB"
-        if legacy != "job" and (image.mode in ("RGBA", "LA", "PA") or "transparency" in image.info):
-            image = _opaque(image.convert("RGBA"), legacy)
-        return image if image.mode == mode else image.convert(mode)
+        return _upright_and_opaque(image, file, legacy, keeps_grey)
+
+
+def _upright_and_opaque(image: Any, file: object, legacy: LegacyReader, keeps_grey: bool) -> Any:
+    _turn_upright(image)
+    if image.mode == "F":
+        raise DataError(f"{file} has real numbers as pixels, whose range is unknown: save it with 8 or 16 bits")
+    if image.mode.startswith("I"):
+        image = _with_8_bits(image, file, legacy)
+    mode = "L" if keeps_grey and image.mode in _GREY_MODES else "RGB"
+    if legacy != "job" and (image.mode in ("RGBA", "LA", "PA") or "transparency" in image.info):
+        image = _opaque(image.convert("RGBA"), legacy)
+    return image if image.mode == mode else image.convert(mode)
 
 
 def _with_8_bits(image: Any, file: object, legacy: LegacyReader) -> Any:
     """Pillow's own conversion would make all values above 255 white."""
     values = np.asarray(image)
-    if not legacy and (values.min() < 0 or values.max() > _WHITE_16_BITS):
-        raise DataError(f"{file} has pixels outside of 0 to {_WHITE_16_BITS:,}: save it with 8 or 16 bits and no sign")
+    if not legacy:
+        _check_range(values, file)
     if not legacy and values.min() < values.max() < 256:
         raise DataError(f"{file} has 16 bits, but only values below 256, so it would be black: save it with 8 bits")
     if not legacy and "transparency" in image.info:

@@ -60,7 +60,7 @@ class SourceOptions:
         marks: of missing values in a table; each table needs its own, which counts them.
         trained_columns, trained_target: the names in the training data, for a CSV without a header.
         empty_rows: those of a CSV that are samples; "inner": those above the last row with a value.
-        legacy_files, legacy_netcdf, legacy_reading: those settings.
+        totals, unwritten, legacy_files, legacy_netcdf, legacy_reading, is_unchecked: see `Data`.
         catalog: of these files; `kinds.open_source` sets it.
     """
 
@@ -91,6 +91,9 @@ class SourceOptions:
     trained_columns: tuple[str, ...] = ()
     trained_target: str = ""
     empty_rows: Literal["none", "inner", "all"] = "none"
+    totals: Literal["refuse", "drop", "keep"] = "keep"
+    unwritten: Literal["refuse", "accept"] = "refuse"
+    is_unchecked: bool = False
     legacy_files: bool | Literal["listing"] = False
     legacy_netcdf: bool = False
     legacy_reading: bool = False

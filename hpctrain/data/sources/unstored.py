@@ -1,6 +1,7 @@
 """Values that were never stored, for which HDF5 and Zarr return a fill value without an error.
 
-Writers may leave out chunks that equal the fill value, so most findings are notes. Only indexes are read, not values.
+Zarr leaves out chunks that equal the fill value by itself, so these get a note. In HDF5 they show that a writer has
+skipped them or was interrupted. Only indexes are read, not values.
 """
 
 from __future__ import annotations
@@ -32,29 +33,42 @@ class Unstored:
 
     Attributes:
         doubts, faults: sentences on what may be intended, and on what is certainly broken.
+        unwritten: sentences on values of HDF5 that would pass for data.
         filters: those of all datasets of HDF5 that were looked at: see `filters_of`.
     """
 
     doubts: list[str] = field(default_factory=list)
     faults: list[str] = field(default_factory=list)
+    unwritten: list[str] = field(default_factory=list)
     filters: dict[int, str] = field(default_factory=dict)
 
     def merge(self, other: Unstored) -> Unstored:
         """The findings of both."""
-        return Unstored(self.doubts + other.doubts, self.faults + other.faults, self.filters | other.filters)
+        sentences = self.doubts + other.doubts, self.faults + other.faults, self.unwritten + other.unwritten
+        return Unstored(*sentences, self.filters | other.filters)
 
-    def notes(self, *, accepts_faults: bool) -> list[str]:
-        """Raises DataError for faults, unless they are accepted, as for a run that has begun with them."""
+    def notes(self, *, accepts_faults: bool, accepts_unwritten: bool) -> list[str]:
+        """Raises DataError for what is not accepted. A run that has begun with faults accepts them."""
         if self.faults and not accepts_faults:
             raise DataError("; ".join(_first_of(self.faults)))
-        return [warning("values-not-stored", text) for text in _first_of([*self.faults, *self.doubts])]
+        if self.unwritten and not accepts_unwritten:
+            raise DataError(
+                f"{'; '.join(_first_of(self.unwritten))}. Write or copy the data again, or set data.unwritten=accept "
+                "if that is intended"
+            )
+        sentences = _first_of([*self.faults, *self.unwritten, *self.doubts])
+        return [warning("values-not-stored", text) for text in sentences]
 
-    def add_fill(self, lack: str, fill: Any, coding: Coding | None) -> None:
-        """Add the doubt about values that are read as `fill`. `coding`: None if they are no numbers."""
+    def add_fill(self, lack: str, fill: Any, coding: Coding | None, *, is_usual: bool = False) -> None:
+        """Add values that are read as `fill`. `coding`: None if they are no numbers. `is_usual`: as in Zarr."""
         meaning = "are read as empty"
         if coding:
             (value,), (is_missing,) = coding.decoded(np.array([fill]))
-            meaning = "count as missing" if is_missing or np.isnan(value) else f"are read as {value:g}"
+            is_number = not (is_missing or np.isnan(value))
+            meaning = f"are read as {value:g}" if is_number else "count as missing"
+            if is_number and not is_usual:
+                self.unwritten.append(f"{lack}. These values {meaning}")
+                return
         self.doubts.append(f"{lack}. These values {meaning}: unless that is intended, write or copy the data again")
 
     def add_dataset(self, dataset: Any, path: Place, coding: Coding | None) -> None:

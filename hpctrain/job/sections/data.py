@@ -115,7 +115,7 @@ class Data(Section):
     test_path: DataPath = setting(
         "",
         description="test data; empty: the test set in data.path, if there is one (test files of idx or cifar, "
-        "an array x_test beside x_train); otherwise data.test_fraction of the training data is held out",
+        "an array x_test beside x or x_train); otherwise data.test_fraction of the training data is held out",
         effect=Effect.DATA,
         privacy=SAFE,
         traits=Trait.TUNING | Trait.FIELDS | Trait.PATH | Trait.SAME_SURVEY,
@@ -292,8 +292,9 @@ class Data(Section):
         Words('"none", "auto", or a table of finite limits such as {ice = [0, 1], rain = [0, 1e30]}'),
     ] = setting(
         "none",
-        description="fields: limits of forecasts. auto: where the values of training pile up or end at 0, or else the "
-        "valid range; a table such as {ice = [0, 1], rain = [0, 1e30]}: these, and auto for the other targets",
+        description="fields: limits of forecasts. auto, the default of that task: where the values of training pile up "
+        "or end at 0, or else the valid range; a table such as {ice = [0, 1], rain = [0, 1e30]}: these, and auto for "
+        "the other targets",
         effect=Effect.DATA,
         privacy=SAFE,
         used_with={"task.kind": ("field_forecast",)},
@@ -358,6 +359,24 @@ class Data(Section):
         privacy=SAFE,
         traits=Trait.CHANGEABLE,
     )
+    totals: Literal["refuse", "drop", "keep"] = setting(
+        "refuse",
+        description="csv: last rows with the sums or means of the columns: refuse the file, drop them, or keep them as "
+        "samples",
+        effect=Effect.DATA,
+        privacy=SafeValues(("refuse", "keep"), "the other records would decide whether one is dropped; remove the row"),
+        used_with={"data.source": ("csv",)},
+        traits=Trait.CHANGEABLE | Trait.SAME_PREDICTIONS,
+    )
+    unwritten: Literal["refuse", "accept"] = setting(
+        "refuse",
+        description="hdf5, fields: parts of an HDF5 dataset that were never written, and would be read as a number "
+        "such as 0",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        used_with={"data.source": ("hdf5", "fields")},
+        traits=Trait.FIELDS,
+    )
     netcdf: Literal["all", "packing", "none"] = setting(
         "all",
         description="hdf5, fields: the conventions of netCDF that apply. all: also coordinates, dimensions, _Unsigned, "
@@ -411,12 +430,13 @@ class Data(Section):
         privacy=SAFE,
         used_with={"data.source": NUMBERS, "data.normalize": ("standard",)},
     )
-    normalize_targets: Literal["none", "standard"] = setting(
-        "none",
+    normalize_targets: Literal["auto", "none", "standard"] = setting(
+        "auto",
         description="standard: learn values relative to their mean, in units of their standard deviation; the "
-        "loss is then the fraction of unexplained variance",
+        "loss is then the fraction of unexplained variance. auto: standard for a regression of a built-in model on "
+        "your files; with training.initial_weights, as in their run",
         effect=Effect.DATA,
-        privacy=SafeValues(("none",), f"{_STATISTICS}; omit it"),
+        privacy=SafeValues(("auto", "none"), f"{_STATISTICS}; omit it"),
     )
     missing: Literal["refuse", "drop", "impute"] = setting(
         "refuse",
@@ -632,12 +652,12 @@ class Data(Section):
         max_entries=10_000,
         traits=Trait.SAME_SURVEY,
     )
-    earlier_readers: list[Literal["files", "listing", "netcdf", "reading", "records"]] = setting(
+    earlier_readers: list[Literal["files", "listing", "netcdf", "reading", "records", "unchecked"]] = setting(
         [],
         description="the earlier ways of reading with which a stored run began, and on whose inputs its model depends",
         effect=Effect.DATA,
         privacy=SAFE,
-        max_entries=5,
+        max_entries=6,
         traits=Trait.FACT | Trait.ANY_TASK,
     )
     chat_template: str = setting(
@@ -671,7 +691,7 @@ class Data(Section):
         used_with={"task.kind": ("masked_lm",)},
     )
     augment: Literal["crop_flip", "crop", "flip", "none"] = setting(
-        "crop_flip",
+        "none",
         description="image_classification: random changes of training images; flip: left and right",
         effect=Effect.INPUTS,
         privacy=SAFE,
@@ -725,6 +745,11 @@ class Data(Section):
     def legacy_records(self) -> bool:
         """Whether a tuning task skips linked folders, and makes its tokens by the earlier rules."""
         return "records" in self.earlier_readers
+
+    @property
+    def is_unchecked(self) -> bool:
+        """Whether ids, totals and the like are accepted, and images have 8 bits. Each earlier reader implies it."""
+        return bool(self.earlier_readers)
 
     @classmethod
     def keys_outside_survey(cls) -> set[str]:

@@ -152,7 +152,8 @@ class Model(SectionWithOptions):
     )
     wrap: bool = setting(
         False,
-        description="field_forecast: on a global grid, the unet joins the eastern and the western edge",
+        description="field_forecast: on a global grid, the unet joins the eastern and the western edge; that task "
+        "makes true the default",
         effect=Effect.MODEL,
         privacy=SAFE,
         used_with={"task.kind": ("field_forecast",)},

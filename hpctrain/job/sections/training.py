@@ -265,7 +265,7 @@ class Training(Section):
     )
     positive_class: str = setting(
         "",
-        description="the name of the positive one of two classes; default: the second",
+        description="the name of the positive one of two classes; not needed for pairs such as 0 and 1, or no and yes",
         effect=Effect.METRICS,
         privacy=SAFE,
         traits=Trait.CHANGEABLE,

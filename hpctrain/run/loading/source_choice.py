@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from numbers import Integral
 from typing import TYPE_CHECKING, Any
 
@@ -22,9 +21,7 @@ if TYPE_CHECKING:
 _OWN_ARGUMENTS = ("shuffle", "divided", "drop_last", "collate", "sampler", "batch_sampler", "cost")
 
 
-def readable_dataset(
-    dataset: Any, batch_size: Any, options: Mapping[str, Any], note: Callable[[str], None], *, is_private: bool
-) -> Any:
+def readable_dataset(dataset: Any, batch_size: Any, options: Mapping[str, Any], *, is_private: bool) -> Any:
     """Return an `ArrayTable` for a table, and else the data set. `options`: the script's, for `batch_source`.
 
     Raises SettingsError for what needs torch, if the loader reads without it, and DataError.
@@ -35,8 +32,8 @@ def readable_dataset(
     of_torch += sorted(options.keys() - {*OPTIONS, "worker_init_fn", *_OWN_ARGUMENTS})
     has_collate = options["collate"] is not None
 
-    is_table_if = partial(is_table, dataset, batch_size, has_collate=has_collate, has_sampler=bool(samplers))
-    if is_table_if(has_torch=bool(from_torch("Tensor"))):
+    has_torch = bool(from_torch("Tensor"))
+    if is_table(dataset, batch_size, has_collate=has_collate, has_sampler=bool(samplers), has_torch=has_torch):
         if has_collate:
             of_torch.append("collate_fn")
         if of_torch:
@@ -48,11 +45,6 @@ def readable_dataset(
             raise SettingsError("privacy needs a Dataset of torch: put the arrays into a TensorDataset")
         return ArrayTable(dataset)
 
-    if isinstance(dataset, tuple) and is_table_if(has_torch=False):
-        note(
-            f"the loader takes each of these {len(dataset)} arrays as one sample, because they are alike: if they "
-            'have a row for each sample, pass them in a dict, such as {"x": x, "y": y}'
-        )
     if is_torch_installed():
         return dataset
     if is_stream(dataset):

@@ -1,7 +1,7 @@
 """A table: a tuple or dict of NumPy or CuPy arrays with a row for each sample. A batch indexes each array once.
 
 A tuple can also be a data set whose items are the samples, like a list, and so can a dict whose keys a sampler gives.
-`is_table` tells the two apart. In a program that has imported torch, whatever can be samples is read as samples.
+`is_table` tells the two apart.
 """
 
 from __future__ import annotations
@@ -32,16 +32,14 @@ def is_table(dataset: Any, batch_size: Any, *, has_collate: bool, has_sampler: b
         if not all(isinstance(key, str) for key in dataset):
             return False
         return not (has_sampler and has_torch)  # only a sampler can ask for samples by their names
-    if has_collate or len(arrays) > _MOST_ARRAYS:
+    if len(arrays) > _MOST_ARRAYS:
         return False
+    if has_collate:  # two samples are no data set, so the loader should refuse the function
+        return len(arrays) == 2 and len({*map(len, arrays)}) == 1
 
-    # Samples have one shape apart from the length of a sequence, unless each rank gets only one of a batch.
-    are_alike = len({array.shape[1:] for array in arrays}) == 1
+    # Samples have one dtype, and one shape apart from the length of a sequence.
+    are_alike = len({(array.dtype, array.shape[1:]) for array in arrays}) == 1
     fills_a_batch = not isinstance(batch_size, Integral) or len(arrays) >= int(batch_size)
-    if has_torch:
-        have_same_axes = len({array.ndim for array in arrays}) == 1
-        are_ragged = have_same_axes and (fills_a_batch or len({*map(len, arrays)}) > 1)
-        return not (are_alike or are_ragged)
     return not (are_alike and fills_a_batch and len(arrays) >= _FEWEST_SAMPLES)
 
 

@@ -103,6 +103,8 @@ class Scorer:
         if self._standard and self._standard.positive_name and not job.training.positive_class:
             positive = self._standard.positive_name
             self.notes.append(f'the positive class of the metrics is "{positive}"; training.positive_class chooses it')
+        if adds_others and self._standard and self._standard.positive is None:
+            note("F1, precision and recall are given for each class; training.positive_class chooses one of them")
 
     def _check_names(self, part: TaskOnRank) -> None:
         if self._has_asked and part.test_loader(self._plan.axes["data"]) is None:
@@ -123,7 +125,12 @@ class Scorer:
             if adds_others and form.kind != "values" and find_spec("sklearn") is None:
                 self._note('figures by class need scikit-learn: pip install "hpctrain[report]"')
                 adds_others = False
-            standard = StandardMetrics.choose(form, training, _known_length(data.test), adds_others=adds_others)
+            # A user's task numbers its classes itself, as 0 and 1. Those of files are only in alphabetical order.
+            is_ordered = (job.has_task and not job.task.kind) or job.data.is_unchecked
+            num_samples = _known_length(data.test)
+            standard = StandardMetrics.choose(
+                form, training, num_samples, adds_others=adds_others, is_ordered=is_ordered
+            )
         except SettingsError as error:
             if training.metrics or training.positive_class:
                 raise SettingsError(f"{_STANDARD} does not fit this job: {error}") from None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
@@ -16,6 +17,9 @@ from hpctrain.train.scores.tally import ClassTally, ValueTally
 OF_VALUES = ("mae", "r2")
 _OF_COUNTS = ("precision", "recall", "f1", "iou")
 _OF_SCORES = ("auroc", "average_precision")
+_OF_ONE_CLASS = (*_OF_COUNTS, "average_precision")  # auroc is the same for both of two classes
+_NEGATIVE = {"0", "-1", "false", "f", "no", "n", "negative", "neg", "label_0"}
+_POSITIVE = {"1", "+1", "true", "t", "yes", "y", "positive", "pos", "label_1"}
 MOST_SCORES = 50_000_000
 _MOST_UNASKED_SCORES = 10_000_000
 
@@ -31,17 +35,22 @@ def check_scikit_learn(names: Sequence[str]) -> None:
 
 @dataclass(frozen=True)
 class StandardMetrics:
-    """`positive` is the number of the positive class, and `most_scores` limits those that all ranks keep together."""
+    """`positive` is the number of the positive class, if one is. `most_scores` limits those of all ranks together."""
 
     form: OutputFormat
     names: tuple[str, ...]
-    positive: int
+    positive: int | None
     most_scores: int
     has_report: bool
 
     @classmethod
-    def choose(cls, form: OutputFormat, training: Training, num_samples: int, *, adds_others: bool) -> StandardMetrics:
-        """`adds_others`: also a report, and all metrics that fit and are cheap. Raises SettingsError."""
+    def choose(
+        cls, form: OutputFormat, training: Training, num_samples: int, *, adds_others: bool, is_ordered: bool = True
+    ) -> StandardMetrics:
+        """`adds_others`: also a report, and all metrics that fit and are cheap. Raises SettingsError.
+
+        `is_ordered`: whether the second of two classes is the positive one by default, whatever its name.
+        """
         names: list[str] = [*training.metrics]
         fitting = OF_VALUES if form.kind == "values" else (*_OF_COUNTS, *_OF_SCORES)
         num_scores = num_samples * form.rows_per_sample * (1 if form.is_binary else form.width)
@@ -54,26 +63,35 @@ class StandardMetrics:
                     "or evaluate fewer samples"
                 )
         most_scores = MOST_SCORES if {*names} & {*_OF_SCORES} else 0
+        positive = _positive_class(form, training.positive_class, is_ordered=is_ordered)
+        if positive is None:
+            if asked := [name for name in names if name in _OF_ONE_CLASS]:
+                first, second = form.class_names
+                raise SettingsError(
+                    f'"{asked[0]}" is that of the positive class, which may be "{first}" or "{second}": name it with '
+                    "training.positive_class"
+                )
+            fitting = tuple(name for name in fitting if name not in _OF_ONE_CLASS)
         if adds_others:
             names += [name for name in fitting if name != "iou" or form.rows_per_sample > 1]
             if not most_scores and num_scores <= _MOST_UNASKED_SCORES:
                 most_scores = _MOST_UNASKED_SCORES
         if training.ignored_label >= 0:
             form = replace(form, ignored=_ignored_target(form, training.ignored_label))
-        positive = _positive_class(form, training.positive_class)
         return cls(form, (*dict.fromkeys(names),), positive, most_scores, adds_others and form.kind != "values")
 
     @property
     def positive_name(self) -> str | None:
-        """The name of the positive class, if there are two classes."""
-        return self.form.class_names[self.positive] if self.form.is_binary else None
+        """The name of the positive class, if there are two classes and one is positive."""
+        return self.form.class_names[self.positive] if self.form.is_binary and self.positive is not None else None
 
     def new_tally(self) -> ClassTally | ValueTally:
         """An empty tally for one evaluation."""
         if self.form.kind == "values":
             return ValueTally(self.form)
         counts_pairs = self.has_report and self.form.width <= MOST_IN_MATRIX
-        return ClassTally(self.form, self.positive, self.most_scores, counts_pairs=counts_pairs)
+        positive = 1 if self.positive is None else self.positive
+        return ClassTally(self.form, positive, self.most_scores, counts_pairs=counts_pairs)
 
 
 def _ignored_target(form: OutputFormat, label: int) -> int:
@@ -85,9 +103,9 @@ def _ignored_target(form: OutputFormat, label: int) -> int:
     return label
 
 
-def _positive_class(form: OutputFormat, name: str) -> int:
+def _positive_class(form: OutputFormat, name: str, *, is_ordered: bool) -> int | None:
     if not name:
-        return 1
+        return 1 if is_ordered or not form.is_binary else _evident_positive(form.class_names)
     if not form.is_binary:
         raise SettingsError(f"training.positive_class needs two classes, but it predicts {form.width} {form.kind}")
     if name not in form.class_names:  # TOML writes true for the True of pandas
@@ -95,3 +113,14 @@ def _positive_class(form: OutputFormat, name: str) -> int:
     if name not in form.class_names:
         raise SettingsError(f'training.positive_class is "{name}", but the classes are {shown(form.class_names)}')
     return form.class_names.index(name)
+
+
+def _evident_positive(names: Sequence[str]) -> int | None:
+    """The number of the positive class in a pair such as 0 and 1, "no" and "yes", or "not_spam" and "spam"."""
+    words = [name.strip().lower() for name in names]
+    for number in (1, 0):
+        positive, other = words[number], words[1 - number]
+        is_negation = re.fullmatch(rf"(no|non|not)[ _-]?{re.escape(positive)}", other)
+        if is_negation or (positive in _POSITIVE and other in _NEGATIVE):
+            return number
+    return None

@@ -84,7 +84,7 @@ class BuiltInTask:
 
     def open_data(self, job: Job, mesh: Mesh) -> OpenedData:
         """From the section `data`."""
-        source = JobData(job.data, job.training, job.predicts, job.sees_images, job.draws, self._saved)
+        source = JobData.of(job, self._saved, is_resumed=self._run.checkpoint is not None)
         source = replace(source, has_gpu=cache(partial(self._has_gpu, job)))
         open_source = partial(source.open, self._run.world, mesh, self._staged, self._retries)
         try:

@@ -245,7 +245,7 @@ def test_doubtful_and_changed_inputs_of_runs_are_named(world, folder, monkeypatc
     settings = f"model.factory=program:network data.source=csv data.path={table} training.max_steps=1".split()
     for name, scale in ("old", 1), ("new", 2):
         rows = [f"{row},{scale * row / 7},0.5,0.5,{row % 2}" for row in range(60)]
-        write(world, table, "\n".join(["id,b,c,d,label", *rows]))
+        write(world, table, "\n".join(["number,b,c,d,label", *rows]))
         train(world, folder / name, *settings)
     if world.group.rank == 0:
         old, new = (read_result(RunDir(folder / name)) for name in ("old", "new"))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import struct
+import zlib
 from pathlib import Path
 
 import numpy as np
@@ -14,7 +16,7 @@ from hpctrain import load_job
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.data.preparation_file import from_arrays
-from hpctrain.data.sources.image_files import list_images, read_image
+from hpctrain.data.sources.image_files import list_images, read_image, read_pixels
 from hpctrain.errors import DataError
 from hpctrain.inference.file_data import open_labelled
 from hpctrain.inference.file_inputs import open_unlabelled
@@ -72,10 +74,12 @@ def folder(tmp_path: Path) -> Path:
     return root
 
 
-def recorded(settings: list[str], *, is_legacy: bool | str):
-    """The job of a later command, from a record of 0.4.0 or later. One of 0.3.0 lacks data.legacy_files."""
+def recorded(settings: list[str], *, is_legacy: bool | str | None):
+    """The job of a later command. `is_legacy`: data.legacy_files, which 0.3.0 lacks; None for a run of today."""
     tables = {"format": 1, **load_job(None, [*settings, "data.test_fraction=0"]).model_dump()}
-    if is_legacy is not True:
+    if is_legacy is None:
+        tables["format"] = 2
+    elif is_legacy is not True:
         tables["data"] |= {"legacy_files": is_legacy, "legacy_reading": False, "legacy_records": False}
     else:
         tables["data"]["legacy_records"] = False
@@ -90,7 +94,8 @@ def check_job(folder: Path, expected: dict[str, np.ndarray], *, is_legacy: bool 
     scored = open_labelled(job, data.preparation, str(folder), Group(Solo()), MESH)
     unlabelled = open_unlabelled(job, data.preparation, str(folder), Group(Solo()), MESH)
     kinds = np.asarray, False, (3, *INK.shape), (), False, None
-    model = TrainedModel(None, 0, (), from_arrays(data.preparation), *kinds, _legacy_files=is_legacy is True)
+    readers = {"_legacy_files": is_legacy is True, "_is_unchecked": job.data.is_unchecked}
+    model = TrainedModel(None, 0, (), from_arrays(data.preparation), *kinds, **readers)
     rows = np.arange(len(data.train))
     for pixels in (
         data.train.read(rows)[0],
@@ -129,9 +134,10 @@ def test_the_reader_listing_keeps_its_folders_and_formats_but_no_misreading(fold
     assert any("files that are not read" in note for note in check_job(folder, expected, is_legacy="listing"))
 
 
+@pytest.mark.parametrize("is_legacy", [None, False])
 @pytest.mark.parametrize("check", [check_job, check_tuning])
-def test_every_way_in_sees_what_a_person_sees(folder: Path, check) -> None:
-    notes = [note for note in check(folder, IMAGES, is_legacy=False) if note.startswith(f"{folder}: ")]
+def test_every_way_in_sees_what_a_person_sees(folder: Path, check, is_legacy) -> None:
+    notes = [note for note in check(folder, IMAGES, is_legacy=is_legacy) if note.startswith(f"{folder}: ")]
     assert notes == [
         f"{folder}: the classes include _other; to leave a folder out, begin its name with a dot",
         f"{folder}: files that are not read: 1 .heic",
@@ -155,28 +161,84 @@ def test_older_runs_keep_their_files_and_pixels(folder: Path) -> None:
     assert "first character of their name: 3, such as _other" in check_job(folder, without_alpha, is_legacy=True)[-1]
 
 
-def test_more_than_8_bits_are_not_lost_silently(tmp_path: Path) -> None:
-    (path := tmp_path / "a" / "1.tif").parent.mkdir()
-    Image.fromarray(INK.astype(np.uint16) * 16).save(path)
-    assert "the highest 8 are read" in list_images(tmp_path, has_classes=True)[1][0]
-    Image.fromarray(INK.astype(np.uint16)).save(path)
-    with pytest.raises(DataError, match="would be black"):
-        list_images(tmp_path, has_classes=True)
-    with pytest.raises(DataError, match="would be black"):  # also among others, and for a prediction
-        read_image(path)
-    for values, reason in ((INK.astype(np.int32) - 9, "outside of 0 to 65,535"), (np.float32(INK), "real numbers")):
+def save_with_16_bits(path: Path, values: np.ndarray) -> None:
+    """Pillow writes only grey images of 16 bits."""
+    path.parent.mkdir(exist_ok=True, parents=True)
+    if values.ndim == 2:
         Image.fromarray(values).save(path)
+        return
+    rows = b"".join(b"\0" + row.astype(">u2").tobytes() for row in values)
+    header = struct.pack(">2I5B", *values.shape[1::-1], 16, {3: 2, 4: 6}[values.shape[2]], 0, 0, 0)
+    chunks = b"IHDR" + header, b"IDAT" + zlib.compress(rows), b"IEND"
+    parts = (struct.pack(">I", len(chunk) - 4) + chunk + struct.pack(">I", zlib.crc32(chunk)) for chunk in chunks)
+    path.write_bytes(b"\x89PNG\r\n\x1a\n" + b"".join(parts))
+
+
+@pytest.mark.parametrize(("name", "channels"), [("1.tif", ()), ("1.png", ()), ("1.png", (3,)), ("1.png", (4,))])
+def test_all_16_bits_are_read(tmp_path: Path, name: str, channels: tuple[int, ...]) -> None:
+    values = np.random.default_rng(0).integers(0, 2**16, (8, 16, *channels), np.uint16)
+    if channels == (4,):
+        values[..., 3] = 65_535
+    save_with_16_bits(tmp_path / name, values)
+    expected = values[..., :3] if channels else values
+    np.testing.assert_array_equal((read_pixels(tmp_path / name, keeps_grey=True) * 257).round(), expected)
+
+
+@pytest.fixture
+def dim(tmp_path: Path) -> Path:
+    """As a camera of a microscope writes them: 400 counts, and 60 more in the picture."""
+    for name, picture in {"a/1.tif": INK, "b/1.tif": SEEN}.items():
+        save_with_16_bits(tmp_path / "dim" / name, 400 + picture.astype(np.uint16) // 255 * 60)
+    Image.fromarray(INK).convert("RGB").save(tmp_path / "dim/a/0.png")
+    return tmp_path / "dim"
+
+
+def test_a_job_sees_a_dim_picture_and_a_stored_run_only_its_high_bytes(dim: Path) -> None:
+    counts = {"a/1.tif": 400 + INK // 255 * np.float32(60), "b/1.tif": 400 + SEEN // 255 * np.float32(60)}
+    check_job(dim, {"a/0.png": INK} | {name: values / 257 for name, values in counts.items()}, is_legacy=None)
+    check_job(dim, {"a/0.png": INK} | dict.fromkeys(counts, BLACK + 1), is_legacy=False)
+
+
+def test_tuning_refuses_dim_pictures_unless_the_run_has_begun_with_them(dim: Path) -> None:
+    with pytest.raises(DataError, match="span only about 60 of the 65,536 levels"):
+        check_tuning(dim, {}, is_legacy=None)
+    check_tuning(dim, {"a/0.png": INK, "a/1.tif": BLACK + 1, "b/1.tif": BLACK + 1}, is_legacy=False)
+
+
+@pytest.mark.parametrize("read", [read_image, read_pixels])
+def test_pixels_of_an_unknown_range_are_refused(tmp_path: Path, read) -> None:
+    for values, reason in ((INK.astype(np.int32) - 9, "outside of 0 to 65,535"), (np.float32(INK), "real numbers")):
+        Image.fromarray(values).save(tmp_path / "1.tif")
         with pytest.raises(DataError, match=reason):
-            read_image(path)
+            read(tmp_path / "1.tif")
 
 
-def test_further_pages_of_a_file_get_a_note(tmp_path):
-    pages = [Image.fromarray(INK), Image.fromarray(SEEN)]
-    pages[0].save(tmp_path / "stack.tif", save_all=True, append_images=pages[1:])
-    _, notes = list_images(tmp_path, has_classes=False)
-    assert notes == (
-        f"{tmp_path / 'stack.tif'} has several frames or pages: of each such file, only the first is read",
-    )
+def save_pages(path: Path, *pages: np.ndarray) -> None:
+    path.parent.mkdir(exist_ok=True, parents=True)
+    first, *others = (Image.fromarray(page).convert("RGB") for page in pages)
+    first.save(path, save_all=True, append_images=others)
+
+
+@pytest.mark.parametrize("check", [check_job, check_tuning])
+def test_a_stack_is_refused_unless_the_run_has_begun_with_its_first_page(tmp_path: Path, check) -> None:
+    save_pages(tmp_path / "images/a/1.tif", INK)
+    save_pages(stack := tmp_path / "images/b/1.tif", SEEN, INK)
+    with pytest.raises(DataError, match=r"b/1\.tif has several pages"):
+        check(tmp_path / "images", {}, is_legacy=None)
+    for read in (read_image, read_pixels):  # also for a single prediction
+        with pytest.raises(DataError, match="several pages"):
+            read(stack)
+    check(tmp_path / "images", {"a/1.tif": INK, "b/1.tif": SEEN}, is_legacy=False)
+
+
+def test_a_preview_and_a_rare_animation_are_no_stacks(tmp_path: Path) -> None:
+    save_pages(tmp_path / "1.gif", INK, SEEN)
+    with pytest.raises(DataError, match="several pages or frames"):
+        list_images(tmp_path, has_classes=False)
+    save_pages(tmp_path / "2.tif", INK, INK[::2, ::2])
+    Image.fromarray(INK).save(tmp_path / "3.jpg")
+    files, _ = list_images(tmp_path, has_classes=False)
+    assert [np.array_equal(read_pixels(file)[..., 0], INK) for file in files] == [True] * 3
 
 
 def test_a_picture_with_an_unused_fourth_channel_stays_visible():

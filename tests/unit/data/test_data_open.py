@@ -154,8 +154,8 @@ def test_whole_numbers_in_units_of_their_deviation_are_values(open_ranks: Open, 
     rows = "".join(f"{index},{1000 + 7 * index},{'ab'[index % 2]}\n" for index in range(50))
     (tmp_path / "a.csv").write_text(f"size,price,kind\n{rows}")
     settings = {"source": "csv", "path": str(tmp_path / "a.csv"), "features": ["size"]}
-    first, *_ = open_ranks(2, target="price", **settings)
-    assert "50 different whole numbers as targets, used as classes" in first.report[-1]
+    with pytest.raises(DataError, match="50 different whole numbers"):
+        open_ranks(2, target="price", **settings)
     first, *_ = open_ranks(2, target="price", normalize_targets="standard", **settings)
     assert first.train.num_classes is None
     with pytest.raises(DataError, match="a regression needs numeric targets"):

@@ -87,10 +87,6 @@ def test_a_first_sample_with_missing_values_is_no_title(read: Open) -> None:
     assert len(read("cat,,\ndog,1,2\ncat,3,4\n", target="0", missing="impute")[1]) == 3
 
 
-def test_a_line_of_sums_is_questioned(read: Open) -> None:
-    assert 'line 4 ("Total") is used as a sample' in read("shop,a,b\nx,1,0.5\ny,2,1\nTotal,3,1.5\n", features=["a"])[3]
-
-
 def test_lines_can_be_skipped(read: Open) -> None:
     above = '"Prices" of\nall,the,shops\n'
     assert read(above + CLEAN, skip_lines=2)[1] == INPUTS

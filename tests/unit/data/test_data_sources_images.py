@@ -107,7 +107,6 @@ def test_colours_of_16_bits_and_images_of_400_megapixels(open_one: Open, everyth
     (folder / "cat" / "1.png").write_bytes(png(PIXELS[0].astype(np.uint16) * 257, (5, 4)))
     opened = open_one(source="images", path=str(folder), test_fraction=0.0, normalize="none")
     np.testing.assert_array_equal(everything([opened])[1], np.moveaxis(PIXELS, -1, 1))
-    assert "of 16 bits per colour, the highest 8 are read" in opened.report[-1]
     (folder / "cat" / "1.png").write_bytes(png(PIXELS[0], (20_000, 20_000)))
     with pytest.raises(DataError, match=r"cat/1.png cannot be read: Image size \(400000000 pixels\)"):
         open_one(source="images", path=str(folder))

@@ -63,7 +63,7 @@ def test_the_conventions_can_be_limited() -> None:
     features = ("unsigned", "packed", "valid")
     assert read(CODED, features=features, netcdf="packing")[0][1].tolist() == [-56, -25536 / 2 + 5, -999]
     assert read(CODED, features=features, netcdf="none")[0][2].tolist() == [-1, -1, 10]
-    assert read(CODED, netcdf="packing")[0].shape == (4, 7)  # with the dimension
+    assert read(CODED, netcdf="packing", unwritten="accept")[0].shape == (4, 7)  # with the dimension
     assert read(CODED)[0].shape == (4, 6)
 
 

@@ -176,7 +176,7 @@ def test_training_and_test_data_must_have_one_shape(tmp_path: Path, open_one: Op
 
 
 def test_many_whole_numbers_as_targets_are_worth_a_note(tmp_path: Path, open_one: Open) -> None:
-    np.savez(tmp_path / "a.npz", x=np.ones((2000, 1)), y=np.arange(2000) * 50)
+    np.savez(tmp_path / "a.npz", x=np.ones((2000, 1)), y=np.arange(2000) * 5)
     assert "2,000 different whole numbers" in str(open_one(source="npy", path=str(tmp_path / "a.npz")).report)
 
 

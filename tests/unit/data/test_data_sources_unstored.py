@@ -23,8 +23,8 @@ def in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def opened(path="all.h5", catalog=None, **options):
-    return open_source("hdf5", SourceOptions(path, **options), catalog)
+def opened(path="all.h5", catalog=None, unwritten="accept", **options):
+    return open_source("hdf5", SourceOptions(path, unwritten=unwritten, **options), catalog)
 
 
 def join(folder=Path(), parts=(0, 1, 2), sliced=False):

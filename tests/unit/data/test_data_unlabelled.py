@@ -122,7 +122,7 @@ def test_other_models_need_labels(open_one: Callable[..., Any], tmp_path: Path) 
         ([f"{row % 11}km" for row in range(99)], '11 classes for 99 samples: targets such as "0km" are words'),
         ([f"2024-01-{row + 10}" for row in range(12)], '12 classes for 12 samples, such as "2024-01-10": a model'),
         ([*map(str, range(11)), "oops"], '12 classes for 12 samples: all are numbers except "oops"'),
-        ([*range(100, 112)], "12 different whole numbers as targets, used as classes"),
+        ([*range(12)], "12 different whole numbers as targets, used as classes"),
         (["5 kg", "10 kg"] * 6, None),
         ([f"plant {row % 12}" for row in range(48)], None),
     ],

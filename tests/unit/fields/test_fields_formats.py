@@ -18,13 +18,14 @@ from hpctrain.security.access import Access
 from hpctrain.train.tasks.find_task import create_task
 
 JOB = "task.kind=field_forecast data.target=[t2m,sst,z] data.features=[sun,height] data.history=2 training.rollout=2"
+OF_FORMAT_1 = ["data.bounds=none", "model.wrap=false"]  # as the record of such a run has them
 PROGRESS = (
     '{"format": 1, "run": "runs/a", "checkpoint": null, "step": 3, "weights": "0123456789abcdef", "data": "new.nc", '
     '"content": 12345678, "starts": 14, "leads": 2, "options": "", "done": 5}'
 )
 
 
-@pytest.mark.parametrize(("version", "settings"), [(1, []), (2, [*RECOMMENDED, "data.bounds={sst=[14,16]}"])])
+@pytest.mark.parametrize(("version", "settings"), [(1, OF_FORMAT_1), (2, [*RECOMMENDED, "data.bounds={sst=[14,16]}"])])
 def test_a_stored_model_gives_its_stored_forecast(tmp_path, version, settings):
     weather(6, seed=3).to_netcdf(tmp_path / "a.nc")
     with np.load(Path(__file__).with_name(f"format-{version}.npz")) as arrays:

@@ -100,11 +100,8 @@ def test_forecasts_keep_their_bounds_also_when_they_are_fed_back(opened):
     data = xr.Dataset({"rain": values.clip(0), "wet": values.clip(-9, 2).where(values < 2), "free": values + 9})
     data.wet.attrs["valid_max"] = 2.0
     settings = "data.target=[rain,wet,free]", "training.rollout=3"
-    assert (
-        'the data have rain >= 0, but forecasts keep that only with data.bounds="auto"'
-        in opened(data, *settings)[0].report
-    )
-    task, _, validation = opened(data, *settings, "data.bounds=auto")
+    assert opened(data, *settings, "data.bounds=none")[0].trained.bounds is None
+    task, _, validation = opened(data, *settings)
     assert task.trained.bounds.tolist() == [[0, -np.inf, -np.inf], [np.inf, 2, np.inf]]
     batch = task.collate([validation[0]])
     model = task.model().requires_grad_(False)
@@ -122,12 +119,11 @@ def test_forecasts_keep_their_bounds_also_when_they_are_fed_back(opened):
 def test_only_a_global_grid_has_no_seam(opened, channels, is_global):
     data = noise(pd.date_range("2000", periods=20), (5, 40)).rename(y="lat", x="lon")
     data = data.assign_coords(lat=range(5), lon=np.arange(40) * (9 if is_global else 8) - 180).to_dataset()
-    task, training, _ = opened(data, "model.wrap=true", f"model.channels={channels}")
+    task, training, _ = opened(data, f"model.channels={channels}")
     model, batch = randomised(task.model()), task.collate([training[0]])
     turned = {name: values.roll(12, -1) for name, values in batch.items()}
     outputs = model(**task.inputs(batch)).roll(12, -1), model(**task.inputs(turned))
     assert torch.allclose(*outputs, atol=1e-6) == is_global
-    assert ("model.wrap=true" in " ".join(opened(data)[0].report)) == is_global
 
 
 EDGES = np.array([-90.0, -60, -30, -10, -5, 0, 5, 10, 50, 90])

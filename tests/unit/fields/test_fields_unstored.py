@@ -28,8 +28,8 @@ def h5py():
     return pytest.importorskip("h5py")
 
 
-def notes(path, name="t2m"):
-    return FieldWindows.split(path, name, decoded_copy="none")[0].period.series.notes
+def notes(path, name="t2m", **settings):
+    return FieldWindows.split(path, name, decoded_copy="none", **settings)[0].period.series.notes
 
 
 def write_store(version, **encoding):
@@ -120,7 +120,9 @@ def test_a_short_raw_file_is_named(h5py):
             dimension.attach_scale(file[name])
     assert not notes("a.nc")
     os.truncate("raw.bin", 800)
-    assert "of raw.bin, which has only 800 bytes. These values are read as 0" in notes("a.nc")[0]
+    with pytest.raises(DataError, match=r"only 800 bytes\. These values are read as 0.*data\.unwritten=accept"):
+        notes("a.nc")
+    assert "of raw.bin, which has only 800 bytes" in notes("a.nc", unwritten="accept")[0]
 
 
 def test_a_compression_that_netcdf_lacks_is_named(h5py):

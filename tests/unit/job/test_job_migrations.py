@@ -8,10 +8,13 @@ from pathlib import Path
 import pytest
 from support.releases import RELEASES
 
+from hpctrain.job.load import job_of
 from hpctrain.job.record import read_record
+from hpctrain.job.source import JobSource
 from hpctrain.migrations import job, study, sweep
 from hpctrain.migrations.survey import stored_conditions
 from hpctrain.sweep.record import SweepRecord
+from hpctrain.sweep.values import flatten
 
 FORMAT_2 = Path(__file__).parent / "format_2"
 
@@ -40,6 +43,41 @@ def test_every_stored_record_becomes_one_of_today_and_stays_unchanged(archive):
         record = read_record(Path("job.json"), json.dumps(stored))
         assert not any(map(job.is_removed, record.settings))
         assert record.script or record.job().run.name == stored["run"]["name"]
+
+
+@pytest.mark.parametrize(
+    ("tables", "expected"),
+    [
+        ({"data": {"source": "csv", "path": "a.csv"}}, {"data.normalize_targets": "none"}),
+        ({"task": {"kind": "field_forecast"}}, {"data.bounds": "none", "model.wrap": False}),
+        ({"task": {"kind": "image_classification"}, "data": {"augment": "crop_flip"}}, {"data.augment": "crop_flip"}),
+        (
+            {"task": {"factory": "a:B"}, "data": {"augment": "crop_flip", "normalize_targets": "none"}},
+            {"data.augment": None, "data.normalize_targets": None},
+        ),
+    ],
+)
+def test_a_stored_run_keeps_the_defaults_that_had_an_effect_and_gets_no_new_refusals(tables, expected):
+    settings = read_record(Path("job.json"), json.dumps({"format": 1, **tables})).settings
+    assert {name: settings.get(name) for name in expected} == expected
+    assert "unchecked" in settings["data.earlier_readers"]
+
+
+@pytest.mark.parametrize(
+    ("swept", "stored", "given"),
+    [
+        ({}, {"task.kind": "field_forecast"}, []),
+        ({"data.augment": "crop_flip"}, {"task.kind": "image_classification"}, ["data.augment=crop_flip"]),
+        ({"data.augment": "none"}, {"task.kind": "image_classification", "data.augment": "none"}, []),
+        ({"data.normalize_targets": "none"}, {"task.kind": ""}, ["data.normalize_targets=none"]),
+    ],
+)
+def test_the_runs_of_a_sweep_are_recognised_although_defaults_have_changed(swept, stored, given):
+    (run,) = sweep.migrated({"format": 1, "runs": [{"swept": swept, "settings": stored}]})["runs"]
+    source = JobSource(None, [f'task.kind="{stored["task.kind"]}"', *given], is_empty=True)
+    today = flatten(job_of(source, is_complete=False).model_dump(exclude_defaults=True))
+    for name in ("data.augment", "data.normalize_targets", "data.bounds", "model.wrap"):
+        assert run["settings"].get(name) == today.get(name)
 
 
 def test_format_2_is_read_without_the_behaviour_of_older_runs():

@@ -51,6 +51,34 @@ def test_the_positive_class_is_chosen_by_name(metrics, random):
     check(metrics, tally, true == 0, logits.argmax(1) == 0, logits[:, 0] - logits[:, 1], "binary")
 
 
+def chosen_for(names, *, adds_others=False, **settings):
+    form = OutputFormat("classes", 2, names=names)
+    return StandardMetrics.choose(form, Training(**settings), 9, adds_others=adds_others, is_ordered=False)
+
+
+@pytest.mark.parametrize(
+    ("names", "positive"),
+    [
+        (("0", "1"), "1"),
+        (("-1", "1"), "1"),
+        (("False", "True"), "True"),
+        (("yes", "no"), "yes"),
+        (("fraud", "not_fraud"), "fraud"),
+        ((), "1"),
+    ],
+)
+def test_an_evident_positive_class_needs_no_name(names, positive):
+    assert chosen_for(names, metrics=["f1"]).positive_name == positive
+
+
+@pytest.mark.parametrize("names", [("case", "control"), ("1", "2")])
+def test_no_metric_of_a_guessed_positive_class_is_reported(names):
+    with pytest.raises(SettingsError, match=r"training\.positive_class"):
+        chosen_for(names, metrics=["auroc", "f1"])
+    assert chosen_for(names, metrics=["auroc"]).names == chosen_for(names, adds_others=True).names == ("auroc",)
+    assert chosen_for(names, metrics=["f1"], positive_class=names[0]).positive_name == names[0]
+
+
 def test_pixels_with_negative_targets_are_ignored(metrics, random):
     logits, true = random.normal(size=(7, 3, 4, 5)), random.integers(-1, 3, (7, 4, 5))
     tally = tally_of(OutputFormat("classes", 3, 20, is_channels_first=True), logits, true)
