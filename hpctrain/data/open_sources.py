@@ -13,7 +13,7 @@ import numpy as np
 
 from hpctrain.data.preparation_file import trained_marks
 from hpctrain.data.saved_preparation import SavedPreparation
-from hpctrain.data.sources.arrays import name_in_tests
+from hpctrain.data.sources.arrays import held_out_arrays
 from hpctrain.data.sources.catalog import Catalog
 from hpctrain.data.sources.categories import Categories, find_categories
 from hpctrain.data.sources.channels import ChannelsFirst, with_channels_first
@@ -48,8 +48,8 @@ def open_sources(
     categories = sources[0].words or options.categories
     if path := settings.test_path or _own_test_path(settings, sources[0], ranks):
         features, target = sources[0].columns or (options.features, options.target)
-        if path == settings.path and sources[0].has_test_data and sources[0].arrays[0] and not options.is_unchecked:
-            features, target = tuple(map(name_in_tests, sources[0].arrays[0])), name_in_tests(sources[0].arrays[1])
+        if path == settings.path and not options.is_unchecked:
+            features, target = held_out_arrays(*sources[0].arrays, sources[0].names) or (features, target)
         features, target = tuple(settings.test_features) or features, settings.test_target or target or options.target
         test_options = replace(options, path=path, role="test", features=features, target=target, categories=categories)
         test_options = replace(test_options, number_format=sources[0].number_format, marks=Marks(options.marks.setting))

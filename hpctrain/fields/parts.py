@@ -92,8 +92,7 @@ def find_parts(
         if not of_name:
             spelling = available.pick(name)
             raise DataError(f'{path} has no values of "{name}"' + (f', but "{spelling}"' if spelling != name else ""))
-    accepts = settings.unwritten == "accept" or settings.is_unchecked
-    notes = reduce(Unstored.merge, unstored).notes(accepts_faults=settings.legacy_netcdf, accepts_unwritten=accepts)
+    notes = reduce(Unstored.merge, unstored).notes(settings)
     limited = [f'"{name}"' for name in sorted({*chain(*with_range)})]
     if limited and not settings.legacy_netcdf:  # conversions of units often leave a range behind that is wrong
         notes.append(f"values of {shown(limited)} outside their valid range count as missing (data.netcdf)")

@@ -142,7 +142,7 @@ class JobData:
             dtype=self.training.dtype,
             predicts=self.predicts,
             standardizes_values=self.standardizes_values,
-            needs_classes=self.draws,
+            needs_classes=self._needs_classes,
             for_images=self.sees_images,
             free_bytes=room.rank_bytes,
             world=world,
@@ -165,6 +165,15 @@ class JobData:
                     f"all ranks must open the same data, but rank 0 has {data.summary}, and rank {rank} has {summary}"
                 )
         return data
+
+    @property
+    def _needs_classes(self) -> bool:
+        """Whether other settings than the loss rule out a regression, or the shape of given weights will."""
+        training = self.training
+        has_given_weights = bool(training.initial_weights) and self.saved is None
+        has_class_metrics = bool({*training.metrics} - {"mae", "r2"})
+        is_weighted = bool(training.class_weights or training.label_smoothing)
+        return self.draws or has_given_weights or has_class_metrics or is_weighted
 
     def _as_learned(self, data: OpenedData) -> OpenedData:
         """An autoencoder uses only the inputs, a gan inputs and classes as one."""

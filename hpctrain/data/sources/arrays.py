@@ -32,6 +32,7 @@ from hpctrain.data.sources.source import (
 from hpctrain.errors import DataError
 
 _VALIDATION = ("_val", "_valid", "_validation", "_dev")
+_HELD_OUT = ("_test", "_val", "_validation")  # beside "y", "y_valid" may be a mask, and "y_dev" a deviation
 _FEW_ARRAYS = 12
 _MANY_ROWS, _MANY_BYTES = 2**12, 2**20
 _SPARSE = 2**10  # releasing the pages of so many rows takes about as long as reading one
@@ -290,9 +291,9 @@ def choose_arrays(
         ignore=tuple(name_for(role, name, places) for name in options.ignore),
         split_column=name_for(role, options.split_column, places),
     )
-    used = [*filter(None, (*asked.features, asked.target))]
-    if options.trained_shape and asked.features and not options.is_unchecked and _have_tests(used, places):
-        asked = replace(asked, features=tuple(map(name_in_tests, asked.features)), target=name_in_tests(asked.target))
+    if options.trained_shape and asked.features and not options.is_unchecked:
+        features, target = held_out_arrays(asked.features, asked.target, places) or (asked.features, asked.target)
+        asked = replace(asked, features=features, target=target)
     other: Role = "test" if role == "train" else "train"
     for_others = {
         f"{name.removesuffix('_train')}{end}" for name in places for end in _VALIDATION if name.endswith("_train")
@@ -307,7 +308,11 @@ def choose_arrays(
             stems.pop(y, None)
     try:
         target = choose_target(asked, here, stems.get(usual_target(stems), ""))
-        return choose_columns(asked, here, target, () if asked.features else no_features(target, [*here.places]))
+        unused = [] if asked.features else [*no_features(target, [*here.places])]
+        for end in _HELD_OUT:
+            if f"{target}{end}" in places and not options.is_unchecked:
+                unused += [f"{name}{end}" for name in here.places if f"{name}{end}" in places]
+        return choose_columns(asked, here, target, unused)
     except DataError as error:
         if role == "train" or options.trained_shape:  # the new data of `evaluate` and `predict` are no data.test_path
             raise
@@ -320,13 +325,15 @@ def choose_arrays(
 def array_source(
     options: SourceOptions, names: Names, chosen: Selection, load: Callable[[str], RowArray], notes: Sequence[str] = ()
 ) -> ArraySource:
-    """The selected arrays as samples. They have test data if there is an `x_test` for each `x` or `x_train`."""
+    """The selected arrays as samples. They have test data if there are `held_out_arrays`."""
     features = {name: load(name) for name in chosen.features}
     target = (chosen.target, load(chosen.target)) if chosen.target else None
     used = [*features, chosen.target] if chosen.target else features
     has_test = all(name_for("test", name, names.places) != name for name in used)
-    has_test = options.role == "train" and (has_test or (_have_tests(used, names.places) and not options.is_unchecked))
-    if not has_test and (unused := [f'"{name}"' for name in map(name_in_tests, used) if name in names.places]):
+    if not options.is_unchecked:
+        has_test = has_test or held_out_arrays(chosen.features, chosen.target, names.places) is not None
+    has_test = has_test and options.role == "train"
+    if not has_test and (unused := [f'"{name}_test"' for name in used if f"{name}_test" in names.places]):
         notes = [*notes, f"no test data are taken from {shown(unused)}"]
     aligner = Aligner(options.trained_grids, options.other_grid)
     features, target = aligner.arrays(features, target)
@@ -345,13 +352,14 @@ def array_source(
     return source
 
 
-def name_in_tests(name: str) -> str:
-    """`x_test` for `x` and for `x_train`. An empty name stays empty."""
-    return name and f"{name.removesuffix('_train')}_test"
-
-
-def _have_tests(used: Collection[str], names: Collection[str]) -> bool:
-    return all(name_in_tests(name) in names for name in used)
+def held_out_arrays(features: Sequence[str], target: str, names: Collection[str]) -> tuple[tuple[str, ...], str] | None:
+    """The features and the target for validation, such as `x_test` for `x` or `x_train`; None if one of them lacks."""
+    is_named_train = all(name.endswith("_train") for name in features)
+    for end in ("_test", *_VALIDATION) if is_named_train else _HELD_OUT:
+        partners = {name: f"{name.removesuffix('_train')}{end}" for name in (*features, target) if name}
+        if partners and all(partner in names for partner in partners.values()):
+            return tuple(partners[name] for name in features), partners.get(target, "")
+    return None
 
 
 def name_for(role: Role, name: str, names: Collection[str]) -> str:

@@ -286,8 +286,7 @@ def _source(h5py: Any, file: Any, path: Place, options: SourceOptions) -> ArrayS
             sample_axis = variables.axis_of(name, samples) if variables else 0
             rows = HdfRows(dataset, path, is_text, options.netcdf, name == chosen.target, sample_axis, is_legacy)
             unstored = options.catalog.get(f"storage of {name}", rows.unstored)
-            accepts = options.unwritten == "accept" or options.is_unchecked
-            lacks[name] = unstored.notes(accepts_faults=is_legacy, accepts_unwritten=accepts)
+            lacks[name] = unstored.notes(options)
             load_filters(unstored.filters, f'{path}: "{name}"')
             files.extend(rows.files)
             if rows.ignores_range:

@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -24,6 +24,10 @@ from hpctrain.data.sources.names import shown
 from hpctrain.data.sources.netcdf import Coding, packing_of
 from hpctrain.errors import DataError
 
+if TYPE_CHECKING:
+    from hpctrain.data.sources.source import SourceOptions
+    from hpctrain.job.settings import Data
+
 _MOST_NOTES = 3
 
 
@@ -34,29 +38,33 @@ class Unstored:
     Attributes:
         doubts, faults: sentences on what may be intended, and on what is certainly broken.
         unwritten: sentences on values of HDF5 that would pass for data.
+        packed: sentences on values that would be read without their scale and offset.
         filters: those of all datasets of HDF5 that were looked at: see `filters_of`.
     """
 
     doubts: list[str] = field(default_factory=list)
     faults: list[str] = field(default_factory=list)
     unwritten: list[str] = field(default_factory=list)
+    packed: list[str] = field(default_factory=list)
     filters: dict[int, str] = field(default_factory=dict)
 
     def merge(self, other: Unstored) -> Unstored:
         """The findings of both."""
         sentences = self.doubts + other.doubts, self.faults + other.faults, self.unwritten + other.unwritten
-        return Unstored(*sentences, self.filters | other.filters)
+        return Unstored(*sentences, self.packed + other.packed, self.filters | other.filters)
 
-    def notes(self, *, accepts_faults: bool, accepts_unwritten: bool) -> list[str]:
-        """Raises DataError for what is not accepted. A run that has begun with faults accepts them."""
-        if self.faults and not accepts_faults:
+    def notes(self, settings: Data | SourceOptions) -> list[str]:
+        """Raises DataError for all but doubts, unless the settings accept it, or a stored run has begun with it."""
+        if self.faults and not settings.legacy_netcdf:
             raise DataError("; ".join(_first_of(self.faults)))
-        if self.unwritten and not accepts_unwritten:
+        if self.packed and settings.netcdf != "none" and not settings.is_unchecked:
+            raise DataError(f"{'; '.join(_first_of(self.packed))}, or set data.netcdf=none to read them as stored")
+        if self.unwritten and settings.unwritten == "refuse" and not settings.is_unchecked:
             raise DataError(
                 f"{'; '.join(_first_of(self.unwritten))}. Write or copy the data again, or set data.unwritten=accept "
                 "if that is intended"
             )
-        sentences = _first_of([*self.faults, *self.unwritten, *self.doubts])
+        sentences = _first_of([*self.faults, *self.unwritten, *self.packed, *self.doubts])
         return [warning("values-not-stored", text) for text in sentences]
 
     def add_fill(self, lack: str, fill: Any, coding: Coding | None, *, is_usual: bool = False) -> None:
@@ -138,7 +146,7 @@ class Unstored:
             if isinstance(source, h5py.Dataset):
                 self.add_dataset(source, path, coding)
                 if packing_of(source.attrs) not in ((1, 0), packing_of(dataset.attrs)):
-                    self.doubts.append(
+                    self.packed.append(
                         f'"{mapping.dset_name}" in {mapping.file_name} has a scale_factor or add_offset that the '
                         f"virtual dataset in {file_of(dataset, path)} does not apply: store its values unpacked"
                     )

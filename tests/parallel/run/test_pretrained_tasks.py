@@ -197,7 +197,7 @@ def images(group, folder, kind):
 def test_images_are_decoded_once_for_the_node(group, folder, monkeypatch, workers):
     from hpctrain.pretrained import torch_image_classification as module
 
-    def counted(path, shrink_to, legacy):
+    def counted(path, shrink_to, **readers):
         with (folder / "read").open("a") as file:
             file.write(f"{path.name}\n")
         return read_image(path, shrink_to)

@@ -106,6 +106,7 @@ def test_many_whole_numbers_need_a_loss(name, column, values):
     with pytest.raises(DataError, match=rf'"{column}" has \d+ different whole numbers.*training\.loss=mse'):
         opened(name)
     assert targets_of(opened(name, "training.loss=mse")).std() == pytest.approx(1, abs=1e-5)
+    assert opened(name, "training.metrics=[f1]").train.num_classes == len({*values})
     classifier = opened(name, "training.loss=cross_entropy")
     assert classifier.train.num_classes == as_stored(name).train.num_classes == len({*values})
     saved = SavedPreparation(classifier.preparation, classifier.fingerprint, is_resumed=False)
@@ -220,6 +221,28 @@ def test_x_test_beside_x_validates(name, settings):
     scored = open_labelled(job_on(name, *settings), data.preparation, name, Group(Solo()), MESH)
     assert len(scored.test) == 70
     assert len(opened(name, "data.test_split=fraction").test) == len(as_stored(name).test) == 46
+
+
+@pytest.mark.parametrize("end", ["", "_train"])
+def test_x_val_validates_and_is_no_input(end):
+    halves = {end: slice(150), "_val": slice(150, None)}
+    arrays = {
+        name + end: values[half] for name, values in (("x", NOISE), ("y", ROWS % 2)) for end, half in halves.items()
+    }
+    data = opened(write("a.npz", **arrays))
+    assert (len(data.train), len(data.test), data.train.sample_shape) == (150, 150, (2,))
+
+
+def test_a_virtual_dataset_does_not_lose_the_scale_of_its_sources():
+    with h5py.File("part.h5", "w") as file:
+        file.create_dataset("x", data=(100 * NOISE).astype("i2")).attrs["scale_factor"] = 0.01
+    layout = h5py.VirtualLayout(NOISE.shape, "i2")
+    layout[:] = h5py.VirtualSource("part.h5", "x", NOISE.shape)
+    with h5py.File(write("a.h5", y=ROWS % 2), "a") as file:
+        file.create_virtual_dataset("x", layout)
+    with pytest.raises(DataError, match=r"has a scale_factor .* data\.netcdf=none"):
+        opened("a.h5")
+    assert len(opened("a.h5", "data.netcdf=none").train) == len(as_stored("a.h5").train) == 240
 
 
 def test_test_inputs_without_targets_are_named_but_not_used():

@@ -227,7 +227,7 @@ def test_a_source_with_a_packing_of_its_own_is_named():
     join()
     with h5py.File("1.h5", "a") as file:
         file["x"].attrs["scale_factor"] = 0.5
-    (note,) = opened().notes
+    (note,) = opened(netcdf="none").notes
     assert note.startswith('"x" in 1.h5 has a scale_factor or add_offset that the virtual dataset in all.h5 does not')
 
 

@@ -46,7 +46,9 @@ def test_a_run_of_format_1_keeps_its_data_and_gets_a_climatology(tmp_path):
     weather().isel(time=slice(20, None)).to_netcdf(tmp_path / "test.nc4")
     with np.load(Path(__file__).with_name("format-1.npz")) as arrays:
         stored = decode(arrays.__getitem__)
-    job = load_job(None, [*JOB.split(), f"data.path={tmp_path}/a.nc", f"data.test_path={tmp_path}/test.nc4"])
+    job = load_job(
+        None, [*JOB.split(), *OF_FORMAT_1, f"data.path={tmp_path}/a.nc", f"data.test_path={tmp_path}/test.nc4"]
+    )
     task = create_task(job, saved=stored["task"], is_resumed=True)
     training, _ = task.datasets()
     task.load_state_dict(stored["task"])

@@ -14,7 +14,6 @@ from PIL import Image, ImageOps  # noqa: E402
 from hpctrain.data.decoded_copy import DecodedCopy, PrivateStorage  # noqa: E402
 from hpctrain.data.sources.catalog import PackedList  # noqa: E402
 from hpctrain.layout.rank_group import ALONE  # noqa: E402
-from hpctrain.pretrained import torch_image_classification  # noqa: E402
 from hpctrain.pretrained.pixel_table import noise  # noqa: E402
 from hpctrain.pretrained.torch_image_classification import LabelledImages, read_image  # noqa: E402
 from hpctrain.pretrained.torch_image_inputs import ImageInputs, _random_box  # noqa: E402
@@ -58,18 +57,15 @@ def test_the_pixels_are_those_of_the_processor(name, augment):
 @pytest.mark.parametrize("shrink_to", [0, 30])
 @pytest.mark.parametrize("augment", ["crop_flip", "flip", "none"])
 @pytest.mark.parametrize("name", ["ViT", "MobileViT"])
-def test_the_copy_changes_no_bit_and_saves_the_decoding(tmp_path, monkeypatch, name, augment, shrink_to):
+def test_the_copy_changes_no_bit_and_saves_the_decoding(tmp_path, name, augment, shrink_to):
     sizes = [(130, 90), (90, 130), (20, 25), (130, 90), (900, 60), (130, 90)]
     for number, size in enumerate(sizes):
         noise(size).save(tmp_path / f"{number}.jpg")
     files = PackedList([(f"{number}.jpg", "a") for number in range(len(sizes))])
     inputs = ImageInputs(processor_of(name), augment, shrink_to)
-    images = LabelledImages(tmp_path, files, {"a": 0}, inputs)
     read = []
-    monkeypatch.setattr(
-        torch_image_classification,
-        "read_image",
-        lambda path, side, legacy: read.append(path.stem) or read_image(path, side),
+    images = LabelledImages(
+        tmp_path, files, {"a": 0}, inputs, lambda path, side: read.append(path.stem) or read_image(path, side)
     )
 
     def epoch():

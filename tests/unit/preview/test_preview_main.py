@@ -145,6 +145,7 @@ def test_augmented_images(preview):
     assert "hpctrain evaluate RUN --data pets/test" in preview(job)
     assert "held out already" in preview(f"{job} data.split=stratified", code=2)
     assert "cat 4 50.0% 1 50.0%" in preview(f"{job}/train data.split=stratified")
-    assert len({view.image.tobytes() for view in preview_of(load_job(None, job.split())).draws[0]}) == 3
-    plain = preview_of(load_job(None, [*job.split(), "data.augment=none"])).draws[0][0].image
+    augmented = preview_of(load_job(None, [*job.split(), "data.augment=crop_flip"]))
+    assert len({view.image.tobytes() for view in augmented.draws[0]}) == 3
+    plain = preview_of(load_job(None, job.split())).draws[0][0].image
     np.testing.assert_array_equal((plain * 255).round().transpose(1, 2, 0), pixels)

@@ -57,7 +57,7 @@ def test_a_stored_run_keeps_its_readers_through_every_resume(commands):
     stored_run(commands, data={"legacy_files": True})
     for steps in (4, 6):
         assert commands.run([*RESUME, f"training.max_steps={steps}"]).code == 0
-        assert json.loads(Path("run/job.json").read_text())["data"]["earlier_readers"] == ["files"]
+        assert json.loads(Path("run/job.json").read_text())["data"]["earlier_readers"] == ["files", "unchecked"]
 
 
 def test_a_new_run_has_no_earlier_readers_and_cannot_ask_for_them(commands):
