@@ -41,6 +41,7 @@ from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run.run import Run
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.host_memory import make_room
+from hpctrain.run.saving.optimizer_edits import OptimizerEdits
 from hpctrain.run.start.decision import StartKind
 from hpctrain.run.start.load import load_command
 from hpctrain.run.start.loaded_job import LoadedJob
@@ -89,6 +90,7 @@ class AdoptedRun(Run):
         self.caught_error: Exception | None = None
         self._epoch = 0  # of the latest step
         self._epochs_done = 0.0
+        self._has_training_stepped = False
 
     @staticmethod
     def look_up(script: UserScript) -> LoadedJob:
@@ -109,10 +111,12 @@ class AdoptedRun(Run):
         if self.checkpoint and "trainer" not in self.checkpoint.state:
             raise SettingsError(f"{self.checkpoint.path} is no checkpoint of an unchanged script: use another run.dir")
         self.num_steps = self.checkpoint.step if self.checkpoint else 0
+        self.optimizer_edits = OptimizerEdits(self)
         if self.checkpoint:  # a validation may come before the first step
             self._epoch = self.checkpoint.state["trainer_epoch"]
             self._epochs_done = self.checkpoint.state["epochs_done"]
             self._show_doubts(self.checkpoint.state["doubts"])
+            self.optimizer_edits.recorded = dict(self.checkpoint.state.get("optimizer_options", {}))
         self.resume_words: set[str] = set()  # the options with {newest:PATTERN}, and their matches
         self.start_folder = Path.cwd()  # the script may leave it
         self.library_folders = LibraryFolders(self)
@@ -232,6 +236,7 @@ class AdoptedRun(Run):
     def training(self) -> Iterator[None]:
         """Context of a fit. A script that logs its error and exits with 0 has not completed. Any rank."""
         self.caught_error = None
+        self._has_training_stepped = False
         try:
             yield
         except HpctrainError as error:
@@ -266,6 +271,10 @@ class AdoptedRun(Run):
 
         `epoch` is that of the step. `epochs_done` includes the fraction of it that is done, if that is known.
         """
+        if not self._has_training_stepped:
+            self._has_training_stepped = True
+            self.confirm_resume()
+            self.optimizer_edits.after_step()
         self.set_epoch(epoch, epochs_done)
         weight = local_samples or 1
         sums = self._agree(MetricSums({"loss": values.get("loss", 0.0) * weight, "weight": weight}, local_samples))
@@ -277,6 +286,11 @@ class AdoptedRun(Run):
         if self.checks:
             self.checks.after_step(local_loss)
         self.count_step(values, samples=sums.samples)
+
+    def confirm_finished(self) -> None:
+        """A finished training is loaded, and not repeated. Raises InputError if its data or options are others."""
+        self.confirm_resume()
+        self.optimizer_edits.without_step()
 
     def vote(self) -> None:
         """Agree on stops and saves between steps."""
@@ -335,7 +349,15 @@ class AdoptedRun(Run):
         doubts = sorted(set[str]().union(*self.world.comm.gather_objects(self._doubts)))
         self._show_doubts(doubts)
         folders = self.library_folders.state()
-        return {"trainer": self.trainer, "world_size": self.world.size, "doubts": doubts, **epochs, **folders}
+        options: CheckpointState = {"optimizer_options": {**self.optimizer_edits.recorded}}
+        return {
+            "trainer": self.trainer,
+            "world_size": self.world.size,
+            "doubts": doubts,
+            **epochs,
+            **options,
+            **folders,
+        }
 
     def snapshots(self) -> Snapshots:
         """An adapter tracks all its arrays."""

@@ -119,6 +119,9 @@ class LightningFit:
             # Lightning lets DDP broadcast the weights and buffers on a stream of its own, for which nothing waits.
             torch.cuda.synchronize(device)
         self._position = FitPosition(self._library, self._run, self._trainer, self._note)
+        parts = [*self._trainer.optimizers, *(config.scheduler for config in self._trainer.lr_scheduler_configs)]
+        named = {f"fit {self._number}: part {place}": part for place, part in enumerate(parts)}
+        self._run.optimizer_edits.before_load(named, is_resumed=bool(self._saved))
 
     def make_loaders(self, original: Original) -> None:
         """Let `train_dataloader()` see the epoch and the random numbers that it saw before the checkpoint."""
@@ -159,6 +162,7 @@ class LightningFit:
                 if self._run.resume_check:
                     self._run.resume_check.begin(self._position.variables, self._number)
                 self._load(saved)
+                self._run.confirm_finished()
                 return
         original()
         self._record(is_finished=True)
@@ -222,6 +226,7 @@ class LightningFit:
         self._saved = None
         self._state.load_optimizers(saved)
         self._state.load_schedulers(saved)
+        self._run.optimizer_edits.after_load()
         load_progress(trainer.fit_loop, facts["progress"])
         self._position.load_module(saved["position"])
         is_same = (facts["ranks"], facts["batches"]) == (self._run.world.size, trainer.num_training_batches)

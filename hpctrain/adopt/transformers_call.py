@@ -29,7 +29,7 @@ Method = Callable[..., Any]
 
 _WRAPPED_METHODS = (
     *("get_train_dataloader", "set_initial_training_values", "get_batch_samples", "training_step", "log"),
-    "_load_best_model",
+    *("_load_best_model", "_load_optimizer_and_scheduler"),
 )
 _WRAPPED_EVENTS = ("on_train_begin", "on_epoch_end", "on_step_end", "on_save", "on_train_end")
 
@@ -117,6 +117,16 @@ class TrainCall:
         }
         return values
 
+    def _load_optimizer_and_scheduler(self, original: Method, *args: Any, **kwargs: Any) -> None:
+        self._record_options()
+        original(*args, **kwargs)
+
+    def _record_options(self) -> None:
+        """Call it before any load: only the first call for an optimizer counts."""
+        optimizer = self._trainer.optimizer
+        parts = {f"call {self._number}": getattr(optimizer, "optimizer", optimizer)}  # inside Accelerate's wrapper
+        self._run.optimizer_edits.before_load(parts, is_resumed=self._number in self._stored.common)
+
     def on_train_begin(self, original: Method, args: Any, state: Any, control: Any) -> Any:
         run, trainer = self._run, self._trainer
         trainer.callback_handler.train_dataloader = self._loader.original
@@ -130,6 +140,7 @@ class TrainCall:
         if has_cudnn_dropout([trainer.model]):
             run.doubt(UNSAVED_DROPOUT)
         self._outside = outside_state_of(run, trainer)
+        self._record_options()
         self._load_start()
         run.check_steps(trainer.model, trainer.model_wrapped, [trainer.optimizer], args.world_size)
         if run.is_observed:

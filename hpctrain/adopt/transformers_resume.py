@@ -200,6 +200,7 @@ class ResumedTrainCall(TrainCall):
         for name, part in states.optimizer_parts(trainer).items():
             if name in saved:
                 part.load_state_dict(saved[name])
+        self._run.optimizer_edits.after_load()
         self._load_outside(streams=False)  # the batches that are read again may depend on it
         if self._has_steps:
             self._stored.drop(self._number, "weights")
@@ -219,6 +220,8 @@ class ResumedTrainCall(TrainCall):
             if difference := self._loader.replay.difference:
                 self._run.resume_check.add_difference(*difference)
             self._run.resume_check.arrive()
+        if not self._has_steps:
+            self._run.confirm_finished()
         self._run.timer.restart()
 
     def _load_outside(self, *, streams: bool) -> None:

@@ -80,6 +80,7 @@ class CheckpointState(TypedDict, total=False):
     trainer_epoch: int
     epochs_done: float
     doubts: list[str]
+    optimizer_options: Entry  # `OptimizerEdits.recorded`
     library_folders: dict[str, dict[str, int]]  # for each folder that a library has written, the sizes of its files
     library_checksums: Entry  # "format", and "sha256" with the same folders and files
 

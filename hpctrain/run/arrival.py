@@ -1,8 +1,10 @@
 """`LoopArrival`: loads the tracked objects again when a resumed script comes to the place of its checkpoint.
 
 On its way there the script repeats its set-up, and the code between the loops that it skips. The checkpoint already has
-their effects. The place is an epoch, or the code between two loops over epochs, and within that a landmark: the last
-call of `run.track` or `run.steps` before the save, or the loop over a loader that made the step.
+their effects. After each loop that it skips, it gets the state with which that loop had ended.
+
+The place is an epoch, or the code between two loops over epochs, and within that a landmark: the last call of
+`run.track` or `run.steps` before the save, or the loop over a loader that made the step.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from hpctrain.run.following.loop_values import loop_values
 from hpctrain.run.following.passes import SavedPass
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.run_state import RunState
+from hpctrain.run.saving.finished_loops import FinishedLoops
 from hpctrain.run.saving.optimizer_edits import OptimizerEdits
 from hpctrain.run.saving.set_up_changes import SetUpChanges
 from hpctrain.run.saving.set_up_edits import SetUpEdits
@@ -48,8 +51,14 @@ class LoopArrival:
         self._load_sources = load_sources
         # Ranks may have different arguments, such as --local-rank, but must agree on what they load again.
         self._edits = SetUpEdits(run.tracked, note, self._ranks.once(checksum_of_program))
-        self._optimizers = OptimizerEdits(note)
+        self._optimizers = OptimizerEdits(run)
         self._changes = SetUpChanges(run.tracked, note)
+        self._run = run
+        self._finished = FinishedLoops(run)
+        self._last_loop = ""  # that this start has trained to its end
+        self._lost_folds: list[str] = []  # loops whose state is not kept, and whose model the script has replaced
+        self._is_rewound = False  # whether tracked objects have the state of a finished loop
+        self.is_asked = False  # whether the script reads `run.is_catching_up`, and so knows of the later weights
         self._calls: Counter[str] = Counter()
         self._landmark = _BEGINNING
         self._target: tuple[str, int] | None = None
@@ -66,6 +75,8 @@ class LoopArrival:
         state["optimizers"] = self._optimizers.recorded
         if self._round:
             state["round"] = self._round
+        if self._lost_folds and not self.is_asked:
+            state["lost_folds"] = self._lost_folds
         return state
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
@@ -75,6 +86,7 @@ class LoopArrival:
             self._edits.load_state_dict(state["edits"])
             self._optimizers.recorded = state.get("optimizers", {})
             self._round = state.get("round", {})
+            self._lost_folds = state.get("lost_folds", [])
             self._first_phases = dict(self._round)
         elif self._position.loops_ahead is not None:
             self._target = _BEGINNING
@@ -112,8 +124,12 @@ class LoopArrival:
         may_differ = self._target is not None and (self._target[1] > 1 or (self._position.loops_ahead or 0) > 1)
         known = [name for name in objects if self.is_pending and self._tracked.objects.get(name) is objects[name]]
         may_differ = may_differ and not is_there
-        with self._changes.loading(known) as unchanged, self._optimizers.tracking(objects, is_pending=self.is_pending):
+        if self._last_loop and self._replaces_model(objects) and not self._finished.has(self._last_loop):
+            self._lost_folds = sorted({*self._lost_folds, self._last_loop})
+        self._optimizers.before_load(objects, is_resumed=self.is_pending)
+        with self._changes.loading(known) as unchanged:
             self._tracked.add(objects, loads_known=self.is_pending, may_differ=may_differ, unchanged=unchanged)
+        self._optimizers.after_load()
         if self.is_pending:
             self._edits.note_loaded(objects)
         if self.is_pending and not is_there:
@@ -124,6 +140,11 @@ class LoopArrival:
             self._load(left_out=objects)
             self._target = None
         self._edits.begin()
+
+    def _replaces_model(self, objects: Mapping[str, Any]) -> bool:
+        earlier = self._tracked.objects
+        models = {name: thing for name, thing in objects.items() if hasattr(thing, "named_parameters")}
+        return any(earlier.get(name, model) is not model for name, model in models.items())
 
     def enter_epochs(self) -> None:
         """The position has entered a loop over `run.epochs`. Raises SettingsError if it has taken it for another."""
@@ -138,7 +159,7 @@ class LoopArrival:
         if self._position.loops_ahead is None:
             self._load_at_beginning()
         elif self._position.loops_ahead:
-            self._note_skipped()
+            self._skip(f"epochs {self._position.phase}")
 
     def _check_round(self, values: set[str]) -> None:
         """Loops are known by their number, which is too low if the script has left some out unnoticed."""
@@ -162,6 +183,7 @@ class LoopArrival:
             if self._target and self._target[0] == "pass" and is_complete:
                 self._load()  # the run has no steps left
             self._target = None
+            self._keep(f"epochs {self._position.phase}", is_together=is_complete)
         self._edits.begin()
 
     def begin_section(self) -> None:
@@ -173,6 +195,7 @@ class LoopArrival:
     def in_steps(self, first: int, end: int) -> Iterator[None]:
         """Context of a loop over `run.steps`, which has the steps from `first` to `end` left."""
         self._count("steps")
+        loop, is_skipped, is_complete = f"steps {end}", False, False
         self._end_set_up()
         if self._target:
             # Counting calls is not enough: a script may itself leave out the rounds that it has finished.
@@ -181,13 +204,36 @@ class LoopArrival:
                 self._load()
                 self._target = None
             elif self._target[0] != "unknown":
-                self._note_skipped()
+                is_skipped = True
+                self._skip(loop)
                 self._passes.pending.offer_again()
                 self._position.restore_counts()
         try:
             yield
+            is_complete = True
         finally:
+            if not (is_skipped or self._position.is_inside):
+                self._keep(loop, is_together=is_complete)
             self._edits.begin()
+
+    def _keep(self, loop: str, *, is_together: bool) -> None:
+        if not self._run.summary:  # else a stop request has ended the loop, and the run
+            self._last_loop = loop
+            self._finished.keep(loop, is_together=is_together)
+
+    def _skip(self, loop: str) -> None:
+        """The code after this finished loop is about to run again. Raises InputError."""
+        if loop in self._lost_folds and self.is_same_program:
+            raise SettingsError(
+                "the script skips a fold that it had finished, but checkpoints could not keep the weights of that "
+                "fold, so the code after its loop would get those of a later fold. Record results and write files "
+                "only under `if not run.is_catching_up`, keep the results in a tracked list, and start the script again"
+            )
+        with self._edits.keeping_new_values(is_quiet=True):
+            names = self._finished.load(loop)
+        self._changes.forget(names or ())
+        self._is_rewound |= names is not None
+        self._note_skipped(has_state=names is not None)
 
     def begin_pass(self, saved: SavedPass | None) -> None:
         """A loader is asked for its first batch. Any rank, unless the pass had steps."""
@@ -217,17 +263,31 @@ class LoopArrival:
         self._edits.begin()
 
     def end_step(self) -> None:
-        """What has changed since the set-up is the work of training."""
-        self._optimizers.compare(self._edits.new_options)
+        """What has changed since the set-up is the work of training. Raises SettingsError for an ignored edit."""
+        self._optimizers.after_step(self._edits.is_set_anew)
+        self._finished.after_step()
+        self._last_loop = ""
         self._changes.end()
         self._edits.end()
+
+    def end_without_step(self) -> None:
+        """The script ends. Raises SettingsError for an ignored edit."""
+        if self._is_rewound:  # a snapshot may still be saved as a checkpoint
+            self._load(may_differ=True)
+        elif self._position.loops_ahead is None:  # else its optimizers may be those of an earlier loop
+            self._optimizers.without_step()
 
     @property
     def _place_of_pass(self) -> tuple[str, int]:
         return "pass", self._passes.num_finished
 
     def end(self) -> None:
-        """Training goes on, even if an edited script has not come by the landmark."""
+        """Training goes on, even if an edited script has not come by the landmark. Raises SettingsError."""
+        if self._is_rewound:
+            raise SettingsError(
+                "the script makes a step after a finished loop, but has not come to the loop of its checkpoint: "
+                "restore the script, or start again in another directory"
+            )
         self._target = None
 
     def _count(self, call: str) -> None:
@@ -252,7 +312,8 @@ class LoopArrival:
     def _load_at_beginning(self) -> None:
         if self._target:
             is_there = self._is_at_target()
-            is_later = self._target[0] == "pass"  # a model is too large to be compared a third time
+            # A model is too large to be compared a third time.
+            is_later = self._target[0] == "pass" and not self._is_rewound
             self._load(self._tracked.model_names if is_later else (), may_differ=not is_there)
             if is_there:
                 self._target = None
@@ -262,12 +323,15 @@ class LoopArrival:
         names = self._tracked.objects.keys() - left_out
         with self._changes.loading(names) as unchanged, self._edits.keeping_new_values():
             self._tracked.load_again(left_out, may_differ=may_differ, unchanged=unchanged)
+        self._is_rewound = False
         self._load_sources()
         self._tracked.restore_generators()
 
-    def _note_skipped(self) -> None:
+    def _note_skipped(self, *, has_state: bool = False) -> None:
         self._has_skipped = True
         self._has_resumed_pass = False
+        if has_state:
+            return
         self._note(
             "the script skips a loop that it had finished, so the code after that loop sees later weights: run.log() "
             "is ignored there, and files of your own need `if not run.is_catching_up`"

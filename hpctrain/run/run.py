@@ -137,8 +137,9 @@ class Run(RunLifecycle):
         """Whether a resumed script has skipped a finished loop, and has not yet reached the place of its checkpoint.
 
         A resumed script skips its finished loops, such as the first folds of a cross-validation. The code between these
-        loops runs again, but with the later weights of the checkpoint. So record results and write files only if this
-        is false. `run.log` does that check itself.
+        loops runs again, with the tracked objects as each loop had left them. Use this to skip such code if it is slow,
+        or if it appends to a file. `run.log` does that check itself. A script needs the check if its models are too
+        large to be kept for each loop: see docs/own_loop.md.
 
         Example:
             scores = []
@@ -149,7 +150,10 @@ class Run(RunLifecycle):
                 if not run.is_catching_up:
                     scores.append(loss_fn(model(x), y).item())
         """
-        return self._loop is not None and self._loop.arrival.is_catching_up
+        if self._loop is None:
+            return False
+        self._loop.arrival.is_asked = True
+        return self._loop.arrival.is_catching_up
 
     def loader(
         self,
@@ -419,7 +423,7 @@ class Run(RunLifecycle):
             run.log(loss=loss_fn(outputs, y), accuracy=accuracy)
         """
         numbers = self._read("run.log()", values)
-        if self.is_catching_up:
+        if self._loop and self._loop.arrival.is_catching_up:
             return
         named = {f"test_{name}" if name in ("loss", "accuracy") else name: number for name, number in numbers.items()}
         if self._loop:

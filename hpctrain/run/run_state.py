@@ -125,6 +125,12 @@ class RunState(ABC):
         """Internal: whether a service `observes_steps`."""
         return any(service.observes_steps for service in self.services)
 
+    def confirm_resume(self) -> None:
+        """Internal: raise InputError if a service refuses the resume. All ranks."""
+        if self.checkpoint:
+            for service in self.services:
+                service.confirm_resume()
+
     @abstractmethod
     def note(self, message: str) -> None:
         """Show a message of rank 0 in the terminal and in the log."""

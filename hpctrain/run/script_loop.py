@@ -208,6 +208,7 @@ class ScriptLoop:
                     self.arrival.begin_set_up()
                     yield position.epoch
                     self._end_epoch(is_last=position.epoch + 1 == number)
+            self._before_results()
             is_left = True
         finally:
             if not (is_left or self._is_at_limit):
@@ -247,6 +248,12 @@ class ScriptLoop:
                     self.end_batch()
             if not self._step_end.is_saved:  # for the last checkpoint, which follows the end of the script
                 self.checks.on_save_place(self.position.step_loops, is_between_rounds=True)
+            self._before_results()
+
+    def _before_results(self) -> None:
+        """A loop has run to its end. If it was finished already, the script is about to score the loaded weights."""
+        if not self._has_stepped:
+            self.run.confirm_resume()
 
     def _begin_work(self) -> None:
         self.run.timer.restart()
@@ -390,6 +397,7 @@ class ScriptLoop:
                 f"the run cannot be continued with other data or batches: it was trained on {missing[0]}, and now on "
                 f"{missing[1]}. {advice}. If the script changes their length, make the loader before run.track()"
             )
+        self.run.confirm_resume()
         self.passes.pending.end_resuming()
         self.run.tracked.end_restoring()
         if self.run.checkpoint:
@@ -456,6 +464,9 @@ class ScriptLoop:
     def finish(self) -> None:
         """The script has come to its end."""
         self.run.tracked.check_loaded()
+        if not self._has_stepped:
+            self.run.confirm_resume()
+            self.arrival.end_without_step()
         self._places.flaw, self._has_ended = "", True
         self.passes.has_stepped = False  # so no pass leads to this place
         if self._has_stepped or self.run.saver.is_from_snapshot:

@@ -43,6 +43,9 @@ class Service:
     def on_batch(self, data: Any, num_samples: int) -> None:
         """The loop gets this rank's part of a batch."""
 
+    def confirm_resume(self) -> None:
+        """A resumed training has loaded all, and has changed no result yet. May raise InputError. All ranks."""
+
     def on_commit(self) -> None:
         """The run directory now belongs to this start: see `StartTransaction`. Rank 0."""
 

@@ -267,6 +267,7 @@ class Trainer:
             self.monitor.best.go_on()
         for callback in self.callbacks:
             callback.on_start(self.run, self.engine.module)
+        self.run.confirm_resume()  # only now, because a callback may restore the split of the data
         if self.unfreezing:
             self.unfreezing.after_start()
             self._train_unfrozen()

@@ -25,49 +25,83 @@ from hpctrain.torch_support.loaded import from_torch
 from hpctrain.torch_support.reachable import MOST_NEAR, is_dataset, reached_from
 
 NUM_ENTRIES = 16
+INDICES = "/Subset.indices"  # ends the name of that column
 _MOST_PARTS = 8  # of a list of data sets or of columns; so few numbers are a shape or GPUs, and no ids
 _MOST_NAMES = 64
 _MOST_CLASSES = 100_000
 _DEEPEST = 6
 _SEQUENCES = list, tuple, range, np.ndarray, np.memmap
 
+Column = tuple[str, Any, list[int]]
+
 _source_names = cache(SourceNames)
 
 
-def held_entries(value: Any, length: int, places: list[int], path: str = "dataset") -> Iterator[tuple[str, list[Any]]]:
-    """Yield a name and some entries for each such part of a data set of this length; if possible, at these places."""
+def held_entries(dataset: Any, length: int) -> Iterator[tuple[str, list[Any]]]:
+    """Yield a name and some entries for each such part of a data set of this length."""
+    for path, column, places in held_columns(dataset, length, spread(length, NUM_ENTRIES), NUM_ENTRIES):
+        library = package_of_class(type(column))
+        if library == "pandas":
+            rows = column.iloc[places]
+            yield path, rows.tolist() if rows.ndim == 1 else rows.iloc[:, :_MOST_NAMES].to_dict("records")
+        elif library == "datasets":  # its own format may be a function of the script
+            yield path, column.with_format("arrow")[places].to_pylist()
+        else:
+            yield path, [column[place] for place in places]
+
+
+def held_columns(
+    value: Any, length: int, places: list[int], most: int, path: str = "dataset", *, is_whole: bool = False
+) -> Iterator[Column]:
+    """Yield each such part with its name, and with these places or up to `most` others.
+
+    `is_whole`: the places are all that the data set uses. The indices of each `Subset` are then a column too.
+    """
     kind = type(value)
     names_and_datasets = (str, PurePath, *from_torch("utils.data.Dataset"))
     if path.count("/") > _DEEPEST:
         return
+    parts: dict[str, Any] = {}
     if issubclass(kind, from_torch("utils.data.Subset")) and _is_sequence(value.indices):
-        inner_places = [int(value.indices[place]) for place in spread(len(value.indices), NUM_ENTRIES)]
-        yield from held_entries(value.dataset, stated_length(value.dataset) or 0, inner_places, path)
+        if is_whole:
+            indices = value.indices.tolist() if is_array(value.indices) else value.indices
+            inner_places = [int(indices[place]) for place in places]
+            yield path + INDICES, np.array(inner_places), [*range(len(places))]
+        else:
+            inner_places = [int(value.indices[place]) for place in spread(len(value.indices), most)]
+        inner_length = stated_length(value.dataset) or 0
+        yield from held_columns(value.dataset, inner_length, inner_places, most, path, is_whole=is_whole)
     elif package_of_class(kind) == "pandas" and kind.__name__ in ("DataFrame", "Series"):
         if len(value) == length:
-            rows = value.iloc[places]
-            yield path, rows.tolist() if rows.ndim == 1 else rows.iloc[:, :_MOST_NAMES].to_dict("records")
+            yield path, value, places
     elif package_of_class(kind) == "datasets":
-        if kind.__name__ == "Dataset" and len(value) == length:  # its own format may be a function of the script
-            yield path, value.with_format("arrow")[places].to_pylist()
+        if kind.__name__ == "Dataset" and len(value) == length:
+            yield path, value, places
     elif _is_sequence(value) and getattr(value, "ndim", 1) > 0 and len(value):
         if len(value) == length:
-            yield path, [value[place] for place in places]
+            yield path, value, places
         elif isinstance(value[0], names_and_datasets) or (type(value[0]) is int and len(value) > _MOST_PARTS):
-            yield f"{path} of {len(value)}", [value[place] for place in spread(len(value), NUM_ENTRIES)]
+            yield f"{path} of {len(value)}", value, spread(len(value), most)
         if kind in (list, tuple) and len(value) != length:
             parts = {str(place): value[place] for place in spread(len(value), _MOST_PARTS)}
-            yield from _entries_of_parts(parts, length, places, path)
     elif issubclass(kind, dict) and _are_classes(value):
         # Paths may be those of temporary files, so only their order counts: see `reached_classes`.
         if not all("/" in str(name) for name in dict.keys(value)):
-            yield path, [repr(_in_order(value)).replace("/", "|").encode()]  # `fields_of` would cut it at a "/"
+            yield path, [repr(_in_order(value)).replace("/", "|").encode()], [0]  # `fields_of` would cut it at a "/"
     elif issubclass(kind, dict):
         parts = {key: part for key, part in islice(dict.items(value), _MOST_NAMES) if type(key) is str}
-        yield from _entries_of_parts(parts, length, places, path)
     elif is_dataset(value) or issubclass(kind, UserDict):
         parts = {name: part for name, part in attributes_of(value).items() if not _is_scratch(kind, name)}
-        yield from _entries_of_parts(parts, length, places, path)
+
+    for name, part in parts.items():
+        is_of_torch = issubclass(type(part), from_torch("utils.data.Dataset"))
+        is_indexed = is_of_torch and not issubclass(type(part), from_torch("utils.data.IterableDataset"))
+        inner = stated_length(part) if is_indexed else None
+        if inner is None or inner == length:
+            yield from held_columns(part, length, places, most, f"{path}/{name}", is_whole=is_whole)
+        else:  # it may grow beyond the samples that its wrapper uses, and then has another name
+            inner_path = f"{path}/{name} of {inner}"
+            yield from held_columns(part, inner, spread(inner, most), most, inner_path, is_whole=is_whole)
 
 
 def reached_classes(dataset: Any) -> list[list[str]]:
@@ -92,19 +126,6 @@ def _in_order(classes: dict[Any, int]) -> list[str]:
         if all(name.startswith(f"{folder}/") for name in names):
             return [name.removeprefix(f"{folder}/") for name in names]
     return names
-
-
-def _entries_of_parts(
-    parts: dict[str, Any], length: int, places: list[int], path: str
-) -> Iterator[tuple[str, list[Any]]]:
-    for name, part in parts.items():
-        is_of_torch = issubclass(type(part), from_torch("utils.data.Dataset"))
-        is_indexed = is_of_torch and not issubclass(type(part), from_torch("utils.data.IterableDataset"))
-        inner = stated_length(part) if is_indexed else None
-        if inner is None or inner == length:
-            yield from held_entries(part, length, places, f"{path}/{name}")
-        else:  # it may grow beyond the samples that its wrapper uses, and then has another name
-            yield from held_entries(part, inner, spread(inner, NUM_ENTRIES), f"{path}/{name} of {inner}")
 
 
 def _are_classes(numbers: dict[Any, Any]) -> bool:

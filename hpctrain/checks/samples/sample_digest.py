@@ -19,13 +19,13 @@ import numpy as np
 from hpctrain.arrays.excerpts import excerpt, spread
 from hpctrain.arrays.library import on_host, package_of
 from hpctrain.base.user_objects import attributes_of, is_array
-from hpctrain.checks.samples.held_samples import NUM_ENTRIES, held_entries, reached_classes
+from hpctrain.checks.samples.held_samples import held_entries, reached_classes
 from hpctrain.run.loading.sample_checksum import checksum
 from hpctrain.torch_support.loaded import from_torch
 
 _NUM_INDICES = 1024
 _NUM_VALUES = 32  # of an array or a list in a sample
-_MOST_COLUMNS = 64
+MOST_COLUMNS = 64
 _DEEPEST = 4
 _TOLERANCE = 1e-2  # processors and libraries round differently, also in 16 bits
 
@@ -46,7 +46,7 @@ class SampleDigest(NamedTuple):
         length, held = len(dataset), Fields()
         if with_content:
             with suppress(Exception):  # such as for a sparse tensor: the parts before it still count
-                for path, entries in islice(held_entries(dataset, length, spread(length, NUM_ENTRIES)), _MOST_COLUMNS):
+                for path, entries in islice(held_entries(dataset, length), MOST_COLUMNS):
                     held |= fields_of(entries, path)
                 for names in reached_classes(dataset):
                     held[f"a dict of classes of {checksum(sorted(names)):x}"] = [0, checksum(names)]
@@ -90,7 +90,7 @@ def fields_of(samples: list[Any], path: str = "") -> Fields:
                 numbers[name].append(value)
     fields: Fields = {name: [0, checksum(_without_folders(values))] for name, values in texts.items()}
     fields |= {name: _reduced(np.concatenate(values)) for name, values in numbers.items()}
-    return dict(islice(fields.items(), _MOST_COLUMNS))
+    return dict(islice(fields.items(), MOST_COLUMNS))
 
 
 def _values_in(value: Any, path: str, depth: int) -> Iterator[tuple[str, Any]]:

@@ -531,7 +531,12 @@ class Data(Section):
         "coordinates or units than in training; accept: continue, if number and shape of the samples are the same",
         effect=Effect.DATA,
         privacy=SAFE,
-        traits=Trait.ANY_TASK | Trait.ONE_START | Trait.SAME_SURVEY | Trait.CHANGEABLE | Trait.SAME_PREDICTIONS,
+        traits=Trait.ANY_TASK
+        | Trait.ONE_START
+        | Trait.SAME_SURVEY
+        | Trait.CHANGEABLE
+        | Trait.SAME_PREDICTIONS
+        | Trait.SCRIPTS,
     )
     other_regions: Literal["refuse", "accept"] = setting(
         "refuse",

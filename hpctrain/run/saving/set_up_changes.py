@@ -26,6 +26,11 @@ class SetUpChanges:
         self._checksums |= checksums
         self._as_loaded |= checksums
 
+    def forget(self, names: Iterable[str]) -> None:
+        """The run itself has changed these objects, so their next load must be complete."""
+        for name in names:
+            self._checksums.pop(name, None)
+
     def end(self) -> None:
         """Further changes are the work of training. Any rank."""
         self._checksums, self._as_loaded = {}, {}

@@ -61,10 +61,11 @@ class SetUpEdits:
         """Whether the script has set one anew."""
         return bool(self._set_anew)
 
-    @property
-    def new_options(self) -> set[str]:
-        """The names of those that the script has set anew, such as "lr"."""
-        return {label.partition(" of ")[0] for label in self._set_anew}
+    def is_set_anew(self, thing: Any, key: str) -> bool:
+        """Return whether the script has set this option of an optimizer or a scheduler anew, such as "lr"."""
+        holders = [*getattr(thing, "param_groups", ()), getattr(thing, "__dict__", None)]
+        options = [option for label, option in self._options().items() if label in self._set_anew]
+        return any(option.key == key and option.holder is holder for option in options for holder in holders)
 
     def begin(self) -> None:
         """Set-up begins."""
@@ -115,8 +116,8 @@ class SetUpEdits:
         self._set_anew -= {label for label, option in self._options().items() if option.tracked_name in names}
 
     @contextmanager
-    def keeping_new_values(self) -> Iterator[None]:
-        """Context in which the checkpoint is loaded again."""
+    def keeping_new_values(self, *, is_quiet: bool = False) -> Iterator[None]:
+        """Context in which the checkpoint is loaded again, or `is_quiet`, the state of an earlier loop."""
         of_script = self._values()
         yield
         for label, option in self._options().items():
@@ -126,6 +127,9 @@ class SetUpEdits:
                 continue
             if label in self._set_anew:
                 option.set(value)
+            if is_quiet:
+                continue
+            if label in self._set_anew:
                 self._note(f"{label} is {shown(value)}, as the script has set it; the checkpoint had {shown(saved)}")
             elif option.is_of_optimizer:
                 self._note(

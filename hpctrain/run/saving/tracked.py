@@ -28,6 +28,7 @@ from hpctrain.run.saving.nested_objects import NestedObjects
 from hpctrain.run.saving.state_tree import Arrays, encode
 from hpctrain.run.saving.stateful import stateful
 from hpctrain.run.saving.tracked_format import (
+    FINISHED_LOOPS,
     FORMAT,
     GENERATOR,
     LOOP,
@@ -55,6 +56,7 @@ class TrackedState:
     Attributes:
         objects: by their names.
         generators, metrics: the run sets them.
+        finished_loops: see `FinishedLoops`. It is empty except on rank 0, and None until a second loop has begun.
         constants: see `ModelState`; a job with a frozen base sets them.
     """
 
@@ -74,9 +76,11 @@ class TrackedState:
         self._loading_themselves: set[str] = set()
         self._loader: TrackedLoader | None = None  # until training goes on
         self._saved_models: Collection[str] = ()
+        self.finished_loops: dict[str, Any] | None = None
         if checkpoint:
             self._loader = TrackedLoader(world, checkpoint, self.objects, self._models, self._stateful, note)
             self._saved_models = self._loader.model_names
+            self.finished_loops = self._loader.finished_loops()
 
     @property
     def saved_generators(self) -> SavedGenerators | None:
@@ -141,6 +145,15 @@ class TrackedState:
     @property
     def model_names(self) -> Collection[str]:
         return self._models.keys()
+
+    def saved_models(self) -> dict[str, TrackedModel]:
+        """Return each model once, by the name under which it is saved."""
+        return {name: model for name, model in self._models.items() if not self._is_part_of_model(name)}
+
+    def set_earlier_state(self, name: str, state: Any) -> None:
+        """Before training goes on, give an object that is no distributed model another state. Raises ModelError."""
+        assert self._loader
+        self._ranks.each(partial(self._loader.set_state, name, state))
 
     def load_again(self, left_out: Collection[str], *, may_differ: bool, unchanged: Collection[str] = ()) -> None:
         """Undo what the script has done to its objects since they were loaded: see `add`. Raises ModelError."""
@@ -242,6 +255,8 @@ class TrackedState:
                     sources[name] = model.options()
         entry = {"format": FORMAT, "world_size": self._world.size, "objects": entries}
         further = self._metric_states()
+        if self.finished_loops is not None:
+            further[FINISHED_LOOPS] = self.finished_loops
         if with_generators and self.generators:
             entry["draws"], states = self.generators.collect()
             further |= {GENERATOR + name: state for name, state in states.items()}

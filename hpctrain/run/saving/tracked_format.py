@@ -20,6 +20,7 @@ FORMAT = 1
 LOOP = "hpctrain_loop"
 """The name under which the position of a script is tracked."""
 GENERATOR = "generator."  # before the name of a global one; no keyword argument has a dot
+FINISHED_LOOPS = "loops.finished"  # by the name of each loop, the states of the objects at its end
 METRICS = "metrics."  # before the name of an object, for the torchmetrics metrics in it
 
 _LARGE_BYTES = 2**16  # of an array for which a hash would take most of the time of a snapshot

@@ -20,7 +20,7 @@ from hpctrain.run.saving.model_state import ArraysBelow, ModelState
 from hpctrain.run.saving.nested_objects import NestedObjects, reuse_nested
 from hpctrain.run.saving.state_tree import TREE, Arrays, decode, encode
 from hpctrain.run.saving.stateful import on_present_devices
-from hpctrain.run.saving.tracked_format import FORMAT, GENERATOR, LOOP, METRICS, digest_of, owner_prefix
+from hpctrain.run.saving.tracked_format import FINISHED_LOOPS, FORMAT, GENERATOR, LOOP, METRICS, digest_of, owner_prefix
 from hpctrain.run.saving.tracked_model import TrackedModel
 
 
@@ -110,6 +110,32 @@ class TrackedLoader:
         if metrics and METRICS + name in self._saved and name not in self._load_errors:
             read = partial(self._read, METRICS + name)
             self._ranks.each(partial(metrics.load, self._objects[name], read, self._size_before))
+
+    def finished_loops(self) -> dict[str, Any] | None:
+        """Return `TrackedState.finished_loops`."""
+        if FINISHED_LOOPS not in self._saved:
+            return None
+        return self._ranks.each(lambda: {} if self._world.rank else dict(self._read(FINISHED_LOOPS, 0)))
+
+    def set_state(self, name: str, state: Any) -> None:
+        """Give an object that is no distributed model an earlier state. Raises ModelError. Any rank."""
+        target = self._stateful(name)
+        try:
+            present = target.get()
+            state = on_present_devices(state, present)
+            if present is self._objects[name]:
+                reuse_nested(present, state, {*self._unreplaced(name)})
+            target.set(state)
+        except Exception as error:
+            raise ModelError(
+                f"{name} cannot get the state that it had after an earlier loop: {error!s:.600}. Create it as before, "
+                "or start again in another directory"
+            ) from None
+
+    def _unreplaced(self, name: str) -> Iterable[str]:
+        if name in self._as_loaded:
+            return self._as_loaded[name][1].unreplaced()
+        return [*self._saved.get(name, {}).get("unreplaced", ())]
 
     def forget(self, name: str) -> None:
         """Another object has got this name."""
@@ -203,12 +229,10 @@ class TrackedLoader:
 
     def _keep_references(self, name: str, saved: Any) -> None:
         thing = self._objects[name]
-        if name not in self._as_loaded:
-            reuse_nested(thing, saved, {*self._saved[name].get("unreplaced", ())})
-            return
-        _, nested = self._as_loaded[name]
-        reuse_nested(thing, saved, {*nested.unreplaced()})
-        if isinstance(thing, Mapping):  # an edited script may have added entries after `track`
+        reuse_nested(thing, saved, {*self._unreplaced(name)})
+        if name in self._as_loaded and isinstance(
+            thing, Mapping
+        ):  # an edited script may have added entries after `track`
             saved.update({key: value for key, value in thing.items() if key not in saved})
 
     def _read(self, name: str, rank: int, known: Arrays | None = None) -> Any:

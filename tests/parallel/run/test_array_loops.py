@@ -1,5 +1,7 @@
 """A loop on NumPy arrays: loaders of tables, means, and other data sets where torch is not installed."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
 import torch
@@ -112,15 +114,15 @@ def test_ranks_with_other_arrays_are_refused(run):
 
 
 @pytest.mark.parametrize("shift", [0, 1])
-def test_a_resume_on_other_arrays_is_noticed(group, folder, shift):
+def test_a_resume_on_other_arrays_is_refused(folder, shift):
     for number, inputs in enumerate([X, X + shift], 1):
-        with hpctrain.Run("test", *QUIET, dir=folder) as run:
+        outcome = pytest.raises(DataError, match="not those of the") if shift and number == 2 else nullcontext()
+        with outcome, hpctrain.Run("test", *QUIET, dir=folder) as run:
             loader = run.loader((inputs, Y), 4)
             for _ in run.epochs(number):
                 for _ in loader:
                     run.step()
-    is_noticed = any("not those of the checkpoint" in text for text in run.session.notes.warnings)
-    assert is_noticed == bool(shift) or group.rank
+    assert run.num_steps == len(loader) * (2 - shift)
 
 
 def test_without_torch_a_data_set_gives_the_same_draws_as_arrays(folder, monkeypatch):

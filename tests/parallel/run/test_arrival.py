@@ -6,6 +6,7 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader
@@ -83,6 +84,26 @@ def folds(script):
     return scores
 
 
+def untracked_folds(script):
+    scores = []
+    for width in (2, 3, 3):
+        script.begin(width)
+        scores.append(script.train().sum().item())
+    return scores
+
+
+def folds_of_one_model(script):
+    script.begin()
+    scores, counts = [], {"updates": 0}
+    script.run.track(counts=counts)
+    for fold in range(3):
+        weights = hpctrain.state_dict(script.model)["model"]
+        hpctrain.load_state_dict(script.model, None, {"model": {key: 0 * weights[key] + fold for key in weights}})
+        weight = script.train(lambda: counts.update(updates=counts["updates"] + 1))
+        scores.append((weight.sum().item(), counts["updates"]))
+    return scores
+
+
 def warm_up(script):
     script.begin()
     scheduler = torch.optim.lr_scheduler.LinearLR(script.optimizer, 0.1, 1.0, 4)
@@ -125,7 +146,7 @@ def until_complete(folder, shape, loop, **mesh):
 
 @pytest.mark.many_cases
 @pytest.mark.parametrize("loop", ["epochs", "steps"])
-@pytest.mark.parametrize("shape", [folds, warm_up, phases, aliases])
+@pytest.mark.parametrize("shape", [folds, untracked_folds, folds_of_one_model, warm_up, phases, aliases])
 def test_repeated_set_up_does_no_harm(folder, shape, loop):
     expected = shape(Script(Plain(), loop))
     result, starts = until_complete(folder, shape, loop)
@@ -138,10 +159,87 @@ def test_repeated_set_up_does_no_harm(folder, shape, loop):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shard", ["optimizer", "parameters"])
-@pytest.mark.parametrize("shape", [folds, phases])
+@pytest.mark.parametrize("shape", [folds, untracked_folds, phases])
 def test_nor_does_it_with_shards(folder, shape, shard):
     result, _ = until_complete(folder, shape, "epochs", shard=shard)
     torch.testing.assert_close(result, shape(Script(Plain(), "epochs")), rtol=0, atol=1e-12)
+
+
+def stopped_early(folder, kind, stop=0, *, asks=False):
+    """Returns the sum of the weights after each fold, whose loop ends with `break`."""
+    scores = []
+    with suppress(SystemExit), hpctrain.Run("test", *QUIET, dir=folder) as run:
+        for fold in range(3):
+            if kind == "torch":
+                model = torch.nn.Linear(3, 1)
+                hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 0.1), group=run.world)
+                weights = model.weight.detach()
+            elif kind == "nn":
+                model = hpctrain.nn.Linear(np, 3, 1, np.float32)
+                hpctrain.distribute(model, hpctrain.optim.Sgd(model.parameters(), 0.1), group=run.world)
+                weights = next(iter(model.parameters())).value
+            else:
+                model = weights = np.zeros(3)
+            run.track(model=model)
+            for epoch in run.epochs(9):
+                weights[...] = 10 * fold + epoch
+                if run.num_steps + 1 == stop:
+                    signal.raise_signal(signal.SIGUSR1)
+                run.step()
+                if epoch == 2:
+                    break
+            if not (asks and run.is_catching_up):
+                scores.append(float(weights.sum()))
+    return scores
+
+
+@pytest.mark.parametrize("kind", ["torch", "nn", "array"])
+def test_folds_that_stop_early_are_scored_with_their_own_weights(folder, kind):
+    assert stopped_early(folder, kind, stop=4) == [6]
+    assert stopped_early(folder, kind, stop=7) == [6, 36]
+    assert stopped_early(folder, kind) == stopped_early(folder, kind) == [6, 36, 66]
+
+
+@pytest.mark.parametrize("options", [{"precision": "bf16_mixed"}, {"shard": "optimizer"}], ids=str)
+def test_the_weights_of_a_fold_are_kept_with_other_strategies(folder, options):
+    def scores(script):
+        script.stops &= has_stops
+        results = []
+        for _ in range(2):
+            script.model = torch.nn.Linear(3, 2)
+            optimizer = torch.optim.SGD(script.model.parameters(), 0.1)
+            hpctrain.distribute(script.model, optimizer, group=script.run.world, **options)
+            script.run.track(model=script.model)
+            for batch in script.batches():
+                script.run.mean(script.model(batch.float()) ** 2).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                if script.stops and script.run.num_steps == 2:
+                    signal.raise_signal(signal.SIGUSR1)
+                script.run.step()
+            results.append(script.model(POINTS.float()).sum().item())
+        return results
+
+    has_stops = False
+    expected, _ = until_complete(folder / "whole", scores, "epochs")
+    has_stops = True
+    assert until_complete(folder / "cut", scores, "epochs") == (expected, 2)
+
+
+@pytest.mark.parametrize("asks", [False, True])
+def test_folds_that_are_too_large_to_keep_need_a_script_that_knows(folder, monkeypatch, asks):
+    monkeypatch.setattr("hpctrain.run.saving.finished_loops.MOST_BYTES", 8)
+    stopped_early(folder, "torch", stop=7, asks=asks)
+    if not asks:
+        with pytest.raises(hpctrain.SettingsError, match="could not keep the weights of that fold"):
+            stopped_early(folder, "torch")
+        monkeypatch.setattr("sys.argv", ["edited.py"])
+    assert stopped_early(folder, "torch", asks=True) == [66]
+
+
+def test_the_checkpoints_of_a_single_loop_hold_its_weights_once(folder):
+    until_complete(folder, warm_up, "epochs")
+    assert "loops.finished" not in max(folder.glob("checkpoints/step-*/state.json")).read_text()
 
 
 @pytest.mark.parametrize("loop", ["epochs", "steps"])

@@ -1,19 +1,22 @@
-"""Data that differ at a resume get a warning, and data that change between epochs are read as by a DataLoader."""
+"""Data that differ at a resume are refused, and data that change between epochs are read as by a DataLoader."""
 
 from __future__ import annotations
 
 import json
 import multiprocessing
 import random
+from contextlib import nullcontext
 from operator import attrgetter
 from pathlib import Path
 
+import pandas as pd
 import pytest
 import torch
-from torch.utils.data import RandomSampler, Subset, SubsetRandomSampler
+from torch.utils.data import ConcatDataset, RandomSampler, Subset, SubsetRandomSampler
 
 import hpctrain
 from hpctrain.checks.samples.resumed_samples import ResumedSamples
+from hpctrain.errors import DataError
 
 pytestmark = pytest.mark.most_ranks(2)
 QUIET = ("run.curves=false", "run.progress=none", "run.count_flops=false", "run.resume=auto")
@@ -23,6 +26,10 @@ NOISE = random.Random()
 
 def has_warned(summary):
     return "resume-other-samples" in [note["id"] for note in summary["notes"] if note["level"] == "warning"]
+
+
+def refused():
+    return pytest.raises(DataError, match=r"not those of the checkpoint.*data\.changed=accept")
 
 
 class Augmented:
@@ -59,8 +66,8 @@ def as_task(folder, data, epochs, *settings, kind=Points):
     return result.summary
 
 
-def as_loop(folder, data, epochs, **options):
-    with hpctrain.Run("test", *QUIET, dir=folder) as run:
+def as_loop(folder, data, epochs, *settings, **options):
+    with hpctrain.Run("test", *QUIET, *settings, dir=folder) as run:
         loaders = [run.loader(dataset, 4, **options) for dataset in data]
         for _ in run.epochs(epochs):
             for _ in loaders[0]:
@@ -79,27 +86,85 @@ BY_START = {
 @pytest.mark.many_cases
 @pytest.mark.parametrize("train", [as_loop, as_task])
 @pytest.mark.parametrize("change", BY_START)
-def test_a_resume_warns_of_other_samples(group, folder, train, change):
+def test_a_resume_refuses_other_samples_until_they_are_accepted(group, folder, train, change):
     assert not has_warned(train(folder, BY_START[change](0), 1))
-    summary = train(folder, BY_START[change](1), 2)
-    assert group.rank or has_warned(summary) != change.startswith("right")
+    if change.startswith("right"):
+        assert not has_warned(train(folder, BY_START[change](1), 2))
+        return
+    for epochs in (1, 2):  # without a step, the script would score the old model on its new validation samples
+        with refused():
+            train(folder, BY_START[change](1), epochs)
+    assert state_of(folder)["step"] == 2
+    summary = train(folder, BY_START[change](1), 2, "data.changed=accept")
+    assert group.rank or has_warned(summary)
+    assert train(folder, BY_START[change](1), 3)["steps"] == 6
+
+
+class Listed:
+    def __init__(self, items):
+        self.items = items
+
+    def __len__(self):
+        return len(self.items)
+
+    def __getitem__(self, index):
+        return float(len(self.items[index : index + 1]))
+
+
+def names(numbers, folder="data", stem="image"):
+    return [f"/{folder}/{stem}-{number}.png" for number in numbers]
+
+
+HOLDERS = {
+    "tensor": lambda chosen: POINTS[chosen],
+    "array": lambda chosen: Listed(POINTS.numpy()[chosen]),
+    "subset": lambda chosen: Subset(Listed(range(16)), chosen),
+    "subset of a subset": lambda chosen: Subset(Subset(Augmented(0), [*range(16)][::-1]), chosen),
+    "joined": lambda chosen: ConcatDataset([Subset(POINTS, chosen), POINTS[:4]]),
+    "files": lambda chosen: Listed(names(chosen, folder=f"job-{chosen[0]}")),
+    "labelled files": lambda chosen: Listed([(name, len(name)) for name in names(chosen)]),
+    "frame": lambda chosen: Listed(pd.DataFrame({"file": names(chosen), "label": chosen})),
+}
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+def test_another_split_is_refused_but_the_same_samples_in_another_order_are_not(group, folder, holder):
+    chosen = [0, 3, 5, 6, 9, 10, 12, 15]
+    as_loop(folder, [HOLDERS[holder](chosen)], 1)
+    with refused():
+        as_loop(folder, [HOLDERS[holder]([1, 3, 4, 6, 8, 10, 12, 14])], 2)
+    summary = as_loop(folder, [HOLDERS[holder](chosen[::-1])], 2)
+    assert group.rank or has_warned(summary)
+
+
+def test_a_seeded_split_of_files_in_another_order_is_refused(folder):
+    as_loop(folder, [Subset(Listed(names(range(16))), range(12))], 1)
+    with refused():
+        as_loop(folder, [Subset(Listed(names(range(16))[::-1]), range(12))], 2)
+
+
+def test_files_that_all_have_new_names_are_not_refused(group, folder):
+    as_loop(folder, [Listed(names(range(8), stem="tmp"))], 1)
+    assert has_warned(as_loop(folder, [Listed(names(range(8), stem="other"))], 2)) or group.rank
 
 
 def test_a_split_by_a_sampler_counts_but_a_further_loader_does_not(group, folder):
     as_loop(folder, [POINTS], 1, sampler=SubsetRandomSampler([0, 1]))
     assert not has_warned(as_loop(folder, [POINTS, -POINTS], 2, sampler=SubsetRandomSampler([0, 1])))
-    assert has_warned(as_loop(folder, [POINTS], 3, sampler=SubsetRandomSampler([2, 3]))) or group.rank
+    with refused():
+        as_loop(folder, [POINTS], 3, sampler=SubsetRandomSampler([2, 3]))
 
 
 @pytest.mark.parametrize("is_by_epoch", [False, True])
-def test_a_loader_of_each_epoch_is_compared_if_its_split_stays(group, folder, is_by_epoch):
+def test_a_loader_of_each_epoch_is_compared_if_its_split_stays(folder, is_by_epoch):
     for epochs in (2, 3):
         split = Subset(POINTS, [0, epochs])
-        with hpctrain.Run("test", *QUIET, dir=folder) as run:
+        outcome = nullcontext() if is_by_epoch or epochs == 2 else refused()
+        with outcome, hpctrain.Run("test", *QUIET, dir=folder) as run:
             for epoch in run.epochs(epochs):
                 for _ in run.loader(Subset(POINTS, [0, epoch]) if is_by_epoch else split, 2):
                     run.step()
-    assert group.rank or has_warned(run.summary) != is_by_epoch
+    assert not has_warned(run.summary)
 
 
 def state_of(folder):
@@ -111,13 +176,15 @@ def test_digests_keep_their_format(group, folder):
     as_task(folder, (data, data), 3)
     sample = {"/0": [0.01, 0.05033, 0.3905, 0.1418], "/1": [0, 1842515611], "/2": [0, 3163571532]}
     digest = [1, 4108050209, {f"dataset{name}": field for name, field in sample.items()}]
-    assert state_of(folder)["sample_digests"] == {"format": 2, "trainings": {"0": [digest, digest]}}
+    sets = {"dataset/Subset.indices": [1696784233], "dataset": [3014620988, 676746591]}
+    expected = {"format": 2, "trainings": {"0": [digest, digest]}, "sets": {"0": [sets, sets]}}
+    assert state_of(folder)["sample_digests"] == expected
     stored = {"format": 1, "held": digest, "first_sample": sample, "is_constant": True}
     assert state_of(folder)["validation_digest"] == stored
 
 
 @pytest.mark.parametrize("index", [0, 1])
-def test_of_format_1_the_length_and_the_indices_count(group, folder, monkeypatch, index):
+def test_a_stored_run_is_not_refused_but_its_length_and_indices_count(group, folder, monkeypatch, index):
     stored = {"format": 1, "trainings": {"0": [[1, 4108050209, [{"": [0.01, 0.05033, 0.3905, 0.1418]}]]]}}
     with monkeypatch.context() as patch:
         patch.setattr(ResumedSamples, "state", lambda _: {"sample_digests": stored})

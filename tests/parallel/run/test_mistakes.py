@@ -68,6 +68,7 @@ def start_job(world, folder, program, way, steps):
         settings.append("data.test_fraction=0")
     settings += [f"training.batch_size={program.BATCH_SIZE}", "training.epochs=3", "training.on_nan=skip"]
     settings.append("model.sync_batch_norm=false")
+    settings.append("data.changed=accept")
     with patch("hpctrain.train.stops.JobStops.after_step", lambda stops, *_, **__: stops._run.num_steps == steps):
         return train(world, folder / "run", *settings)
 
@@ -97,6 +98,7 @@ def start(world, folder, way, source, steps):
     write(world, folder / "program.py", source)
     program = import_module("program")
     settings = f"run.dir={folder}/run run.resume=auto run.curves=false training.max_steps={steps}"
+    settings += " data.changed=accept"  # else other samples are refused
     settings += " run.match_by_order=true"  # the frames of the test count as the place in the script
     if way in ("factory", "task"):
         run = start_job(world, folder, program, way, steps)

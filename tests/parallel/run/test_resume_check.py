@@ -390,6 +390,10 @@ def test_edited_code_is_named_once_but_not_comments_or_another_place(printed):
     assert "note: you have edited" not in printed({"square": "abs"})
 
 
+def refused(change):
+    return pytest.raises(hpctrain.SettingsError, match=f"the script has changed {change}")
+
+
 SGD = "SGD(model.parameters(), 0.05)"
 OPTIMIZERS = {
     "in parallel": {},
@@ -399,13 +403,24 @@ OPTIMIZERS = {
 
 
 @pytest.mark.parametrize("case", OPTIMIZERS)
-def test_options_that_the_checkpoint_overrides_are_named_at_each_resume(printed, case):
+def test_options_that_the_checkpoint_overrides_are_refused_but_not_at_a_restart(start, printed, monkeypatch, case):
     edits = OPTIMIZERS[case] | TRACKED | {"# updated": "schedule.step()"}
     printed(edits, stop=2)
     assert "note: the script has changed" not in printed(edits, stop=4)
     edits |= {SGD: "SGD(model.parameters(), 0.01, weight_decay=0.5)"}
-    for stop in (6, 8):
+    with refused("lr and weight_decay of SGD, but"):
+        start(edits, stop=5)
+    monkeypatch.setattr("hpctrain.run.saving.optimizer_edits.slurm_restarts", lambda: 1)
+    for stop in (5, 8):
         assert printed(edits, stop=stop).count("note: the script has changed lr and weight_decay of SGD, but") == 1
+
+
+@pytest.mark.parametrize("also", ["pass", "optimizer.param_groups[0]['lr'] = 0.01"])
+def test_a_finished_run_does_not_answer_for_another_rate(start, also):
+    expected = start({}).result
+    with refused("lr of SGD, but the training in .* has no step left"):
+        start({SGD: "SGD(model.parameters(), 0.01)", "# set-up": also})
+    assert start({SGD: "SGD(model.parameters(), 0.05, foreach=False)"}).result == expected
 
 
 @pytest.mark.slow
@@ -428,9 +443,10 @@ def test_the_optimizer_of_a_later_phase_gets_no_note(printed, stop):
     assert "the script has changed" not in printed(edits)
 
 
-def test_another_kind_of_optimizer_is_named(printed):
-    printed({"SGD": "Adam"}, stop=2)
-    assert "has changed Adam to AdamW, which gets the options and the state of Adam" in printed({"SGD": "AdamW"})
+def test_another_kind_of_optimizer_is_refused(start):
+    start({"SGD": "Adam"}, stop=2)
+    with refused("Adam to AdamW, which gets the options and the state of Adam"):
+        start({"SGD": "AdamW"})
 
 
 def test_a_checkpoint_without_fingerprints_is_said_not_to_be_compared(printed, monkeypatch):
@@ -514,7 +530,8 @@ def test_the_advice_on_a_rate_under_a_scheduler_works(start, printed, scheduler)
     edits = scheduled(scheduler)
     start(edits, stop=2)
     edits |= {SGD: "SGD(model.parameters(), 0.01)"}
-    assert "multiply lr by new / initial_lr, then set initial_lr and the base_lrs" in printed(edits, stop=3)
+    with refused("lr .*multiply lr by new / initial_lr, then set initial_lr and the base_lrs"):
+        start(edits, stop=3)
     expected = start(edits, name="whole").result[-1]
     edits["optimizer.zero_grad()"] = """optimizer.zero_grad(); (group,) = optimizer.param_groups
             group['lr'] *= 0.01 / group['initial_lr']; group['initial_lr'] = 0.01
@@ -523,19 +540,21 @@ def test_the_advice_on_a_rate_under_a_scheduler_works(start, printed, scheduler)
     assert start(edits).result[-1] == pytest.approx(expected)
 
 
-def test_an_argument_from_which_a_scheduler_derives_its_state_is_named(printed):
-    printed(scheduled("OneCycleLR(optimizer, 0.1, 20)"), stop=2)
-    assert "has changed pct_start of OneCycleLR" in printed(scheduled("OneCycleLR(optimizer, 0.1, 20, pct_start=0.5)"))
+def test_an_argument_from_which_a_scheduler_derives_its_state_is_named(start):
+    start(scheduled("OneCycleLR(optimizer, 0.1, 20)"), stop=2)
+    with refused("pct_start of OneCycleLR"):
+        start(scheduled("OneCycleLR(optimizer, 0.1, 20, pct_start=0.5)"))
 
 
-@pytest.mark.parametrize(("also", "rate"), [("pass", 0.05), ("schedule.base_lrs = [0.01]", 0.01)])
-def test_the_notes_on_a_rate_that_is_set_after_tracking_are_true(group, start, capfd, also, rate):
+def test_a_rate_that_a_scheduler_would_replace_is_refused(group, start, capfd):
     edits = scheduled("LambdaLR(optimizer, lambda step: 1.0)")
     start(edits, stop=2)
-    edits["# set-up"] += f"; optimizer.param_groups[0]['lr'] = 0.01; {also}"
-    assert start(edits).result[-1] == rate
+    edits["# set-up"] += "; optimizer.param_groups[0]['lr'] = 0.01"
+    with pytest.raises(hpctrain.SettingsError, match="LambdaLR will replace the rates"):
+        start(edits)
+    edits["# set-up"] += "; schedule.base_lrs = [0.01]"
+    assert start(edits).result[-1] == 0.01
     output = group.comm.gather_objects(" ".join(capfd.readouterr().out.split()))[0]
-    assert ("LambdaLR will replace the rates" in output) == (rate == 0.05)
     assert "undoes" not in output
 
 
@@ -544,7 +563,8 @@ def test_the_notes_on_a_rate_that_is_set_after_tracking_are_true(group, start, c
 def test_an_edited_option_of_a_scheduler_is_named_until_the_script_sets_it(start, printed, scheduler):
     start(scheduled(scheduler), stop=2)
     edits = scheduled(scheduler.replace("24", "100"))
-    assert f"has changed T_max of {scheduler.partition('(')[0]}, but the values" in printed(edits, stop=4)
+    with refused(f"T_max of {scheduler.partition('(')[0]}, but the values"):
+        start(edits, stop=4)
     edits["disturb()"] = "disturb(); getattr(schedule, '_schedulers', [schedule])[-1].T_max = 100"
     assert "note: the script has changed" not in printed(edits, stop=6) + printed(edits)
 

@@ -7,6 +7,7 @@ import torch
 from torch.utils.data import DataLoader, random_split
 
 EPOCHS, RANKS = int(os.environ["EPOCHS"]), int(os.environ.get("WORLD_SIZE", "1"))
+DECAY = float(os.environ["DECAY"])
 
 
 class Points:
@@ -49,7 +50,7 @@ if sys.argv[1] == "lightning":
         validation_step = training_step
 
         def configure_optimizers(self):
-            return torch.optim.SGD(self.parameters(), 0.01)
+            return torch.optim.SGD(self.parameters(), 0.01, weight_decay=DECAY)
 
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
     lightning.Trainer(max_epochs=EPOCHS, accelerator="cpu", devices=RANKS, **quiet).fit(Module())
@@ -57,5 +58,6 @@ else:
     from transformers import Trainer, TrainingArguments
 
     args = TrainingArguments("out", num_train_epochs=EPOCHS, per_device_train_batch_size=4 // RANKS, use_cpu=True)
+    args.weight_decay = DECAY
     training, validation = split()
     Trainer(Line(1, 1), args, train_dataset=training, eval_dataset=validation).train()

@@ -147,11 +147,17 @@ def test_a_fold_is_resumed_after_a_move_and_a_skipped_fold(operator_class):
 
 
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
-def test_another_split_gets_a_warning_but_other_ranks_and_paths_do_not(forked, project, library):
-    has_warned = []
-    for epochs, ranks, split in [(1, 1, 0), (2, 2, 0), (3, 1, 1)]:
+def test_another_split_or_option_is_refused_but_other_ranks_and_paths_are_not(forked, project, library):
+    for epochs, ranks, split, decay, refusal in [
+        (1, 1, 0, 0.0, ""),
+        (1, 1, 0, 0.5, "has changed weight_decay of"),
+        (2, 1, 0, 0.5, "has changed weight_decay of"),
+        (2, 1, 1, 0.0, "the data are not those of the checkpoint"),
+        (2, 2, 0, 0.0, ""),
+    ]:
         variables = {"HPCTRAIN_SETTINGS": f"run.dir=run {SETTINGS}", "EPOCHS": str(epochs), "SPLIT": str(split)}
+        variables["DECAY"] = str(decay)
         code, output = forked(str(project), ranks, True, variables, [str(PROGRAMS / "split_data.py"), library])
-        assert code == 0, output
-        has_warned.append("resume-other-samples" in output)
-    assert has_warned == [False, False, True]
+        assert code == (2 if refusal else 0), output
+        assert refusal in output
+        assert "resume-other-samples" not in output

@@ -1,0 +1,115 @@
+"""`FinishedLoops`: keeps the state with which each loop of a script has ended, such as the weights of each fold.
+
+A resumed script skips its finished loops, but runs the code after each of them again. With the weights of the
+checkpoint, that code would score fold 1 with the model of fold 3, which has learned its validation samples.
+
+Rank 0 holds the states in host memory. Checkpoints get a state only once a later loop has made a step, so those of a
+script with one loop have none.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from copy import deepcopy
+from typing import Any
+
+import numpy as np
+
+from hpctrain.checkpoint.tensor_file import num_bytes
+from hpctrain.parallel.loop_state.state_dict import load_state_dict, state_dict
+from hpctrain.parallel.memory import is_torch
+from hpctrain.run.run_state import RunState
+from hpctrain.run.saving.optimizer_edits import is_scheduler
+from hpctrain.run.saving.state_tree import decode, encode
+from hpctrain.run.saving.stateful import stateful
+from hpctrain.run.saving.tracked_format import LOOP
+from hpctrain.run.saving.tracked_model import TrackedModel
+
+MOST_BYTES = 2**30  # of all states, which each checkpoint holds
+MOST_LOOPS = 64
+_BYTES_OF_WEIGHT = 4
+
+
+class FinishedLoops:
+    """A loop has a name such as "epochs 2". All ranks call each method, unless it says otherwise."""
+
+    def __init__(self, run: RunState) -> None:
+        self._run = run
+        self._tracked = run.tracked
+        self._ranks = run.world.rank_group
+        self._ended: dict[str, Any] = {}  # the states of the loops that have ended since the last step
+
+    def keep(self, loop: str, *, is_together: bool) -> None:
+        """A loop has ended. Unless it `is_together`, an exception may have ended it on this rank alone."""
+        self._ended[loop] = None
+        models = self._tracked.saved_models()
+        are_local = all(map(_is_whole_on_each_rank, models.values()))
+        weights = {}
+        if not are_local:
+            if not is_together:
+                return
+            num_weights = sum(one.state.num_weights() for model in models.values() for one in model.synchronizers)
+            if self._ranks.once(lambda: not self._has_room(num_weights * _BYTES_OF_WEIGHT)):
+                return
+            weights = {name: state_dict(model.module)["model"] for name, model in models.items()}
+
+        # The next save reports what cannot be saved. An exception that has ended the loop must stay the one shown.
+        with suppress(Exception):
+            states = {name: stateful(name, thing).get() for name, thing in self._others().items()}
+            if self._ranks.rank:
+                return
+            for name, model in models.items():
+                states[name] = _local_weights(model.module) if are_local else weights[name]
+                states[name].pop("_metadata", None)  # as in `TrackedModel`
+            arrays = encode(states, loop)
+            if self._has_room(sum(map(num_bytes, arrays.values()))):
+                self._ended[loop] = decode(lambda name: np.array(arrays[name][...], order="C"), on_host=True)
+
+    def after_step(self) -> None:
+        """Later checkpoints need the states of the loops that have ended."""
+        if self._ended:
+            kept = {loop: states for loop, states in self._ended.items() if states is not None}
+            self._tracked.finished_loops = {**(self._tracked.finished_loops or {}), **kept}
+            self._ended = {}
+
+    def has(self, loop: str) -> bool:
+        """Return whether the state of a loop is kept. Rank 0 knows."""
+        return self._ended.get(loop) is not None or loop in (self._tracked.finished_loops or {})
+
+    def load(self, loop: str) -> list[str] | None:
+        """Give the tracked objects their states at the end of a loop. Returns their names; None if it is not kept."""
+        states = self._ranks.once(lambda: deepcopy((self._tracked.finished_loops or {}).get(loop)))
+        if states is None:
+            return None
+        models, others = self._tracked.saved_models(), self._others()
+        for name in sorted(states.keys() & models.keys()):
+            load_state_dict(models[name].module, None, {"model": states[name]})
+        for name in sorted(states.keys() & others.keys()):
+            self._tracked.set_earlier_state(name, states[name])
+        return [*states]
+
+    def _others(self) -> dict[str, Any]:
+        """Optimizers and schedulers are large or of no use, once their loop has ended."""
+        tracked = self._tracked
+        return {
+            name: thing
+            for name, thing in tracked.objects.items()
+            if not (name == LOOP or name in tracked.model_names or tracked.optimizers_of(name) or is_scheduler(thing))
+        }
+
+    def _has_room(self, more_bytes: int) -> bool:
+        kept = {**(self._tracked.finished_loops or {}), **self._ended}
+        if len(kept) > MOST_LOOPS:
+            return False
+        return sum(map(num_bytes, encode(kept, "finished loops").values())) + more_bytes <= MOST_BYTES
+
+
+def _is_whole_on_each_rank(model: TrackedModel) -> bool:
+    plans = [synchronizer.plan for synchronizer in model.synchronizers]
+    return all(plan.is_plain and not plan.weight_sync.passes_are_collective for plan in plans)
+
+
+def _local_weights(module: Any) -> Any:
+    if is_torch(module):
+        return module.state_dict()
+    return {name: parameter.value for name, parameter in module.named_parameters()}
