@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from hpctrain.job.settings import Data
 
 _FEW_VALUES = 2**18  # reading them only for a checksum costs nothing
+_MOST_UNSCALED_VALUES = 2**31  # of training inputs that no pass measures, and that are read only for a checksum
 _MOST_COUNTS = 2**18
 
 
@@ -163,8 +164,10 @@ def crowding_of_classes(
     return float((counts * (counts - 1) / chances).sum() / num_pairs - 4 * standard_error)
 
 
-def checksums_of(share: Share, train_rows: Rows, targets: Targets, ranks: RankGroup) -> Checksums:
-    """Those that need no further pass over the inputs in large files. All ranks."""
+def checksums_of(
+    share: Share, train_rows: Rows, targets: Targets, ranks: RankGroup, *, is_trained: bool = False
+) -> Checksums:
+    """Those that need no second pass over the inputs in large files. All ranks."""
     source, checksums = share.source, Checksums()
     if isinstance(share, ScannedShare):
         checksums = ranks.merged(share.checksums.copy, add)
@@ -172,6 +175,8 @@ def checksums_of(share: Share, train_rows: Rows, targets: Targets, ranks: RankGr
             return checksums
         del checksums["training", "inputs"], checksums["training", "targets"]
     is_small = len(source) * prod(source.input_shape) <= _FEW_VALUES and not source.decoded_when_read
+    is_unread = is_trained and not (isinstance(share, ScannedShare) or source.is_tokens)
+    is_small |= is_unread and len(source) * prod(source.input_shape) <= _MOST_UNSCALED_VALUES
     reads_inputs = is_small or share.loaded is not None
     if not (reads_inputs or (has_one_class_each(share, targets) and len(source) <= MOST_MEASURED)):
         return checksums

@@ -257,7 +257,7 @@ def open_data(
             return entries
         compared = measured_rows(train_rows, settings.split_seed, settings.order)
         of_tests = checksums_of(tested, RowRange(0, len(tested.source)), targets, ranks) if tests else {}
-        return entries | named_checksums(checksums_of(trained, compared, targets, ranks), of_tests)
+        return entries | named_checksums(checksums_of(trained, compared, targets, ranks, is_trained=True), of_tests)
 
     # The fingerprint needs the mean and deviation of the present data, even if the saved ones are used.
     train_fingerprint = findings.get("fingerprint", find_fingerprint)

@@ -15,11 +15,14 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.formatting import listed
 from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import read_json_object, whole_file, why_not_written, write_json, write_whole
 from hpctrain.data.sources.files import reading
 from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError
 from hpctrain.launch.directory_lock import LOCK, hold
+from hpctrain.migrations.predictions import migrated
+from hpctrain.run_dir.code_record import CodeRecord
 from hpctrain.security.access import Access
 
 FORMAT = 1
@@ -34,7 +37,7 @@ class PredictionFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.accepts_changes = False  # of data that keep their number of samples
+        self.accepts_changes = False  # of code, and of data that keep their number of samples
 
     def read_record(self) -> dict[str, Any]:
         """Return the record of the predictions that are there; empty if there are none. Other content is refused."""
@@ -51,7 +54,7 @@ class PredictionFolder:
             return {}
         if record.get("format") != FORMAT:
             raise InputError(f"{self.path} has format {record.get('format')!r}, but this version reads {FORMAT}")
-        return record if self.parts() else {}
+        return migrated(record) if self.parts() else {}
 
     def begun_step(self, checkpoint: str | None) -> int | None:
         """Return the step for which this --checkpoint stood when unfinished predictions began."""
@@ -90,13 +93,17 @@ class PredictionFolder:
         if before.get("weights") != record["weights"]:
             weights = f"step {before['step']} of {before.get('run')}"
             raise InputError(f"{made} other weights ({weights}). Unless the run has kept that checkpoint, {_ADVICE}")
-        without_encoding = " ".join(word for word in record["options"].split(" ") if "data.encoding=" not in word)
-        if before.get("options") not in (record["options"], without_encoding):  # earlier parts may have guessed it
+        compared = [word for word in record["options"].split(" ") if word.partition("=")[0] not in before["guessed"]]
+        if before.get("options") != " ".join(compared):
             raise InputError(f"{made} other options ({before.get('options') or 'none'}): {_ADVICE}")
         could_go_on = before.get("samples") == record["samples"] and not self.is_complete
         if not _is_same_content(before, record) and not (could_go_on and self.accepts_changes):
             way_on = ". If you have only corrected samples that were refused, set data.changed=accept" * could_go_on
             raise InputError(f"{made} other data ({before.get('data')} as it was then): {_ADVICE}{way_on}")
+        edited = CodeRecord(record.get("code", {})).edited_since(CodeRecord(before["code"]))
+        if edited and not (could_go_on and self.accepts_changes):
+            way_on = ". If the edit does not change them, set data.changed=accept" * could_go_on
+            raise InputError(f"{made} other code ({listed(edited)} as it was then): {_ADVICE}{way_on}")
         if before.get("missing", "refuse") not in ("refuse", record.get("missing")):  # refused samples are in no part
             raise InputError(f"{made} data.missing={before['missing']}: {_ADVICE}")
 

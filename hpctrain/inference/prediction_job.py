@@ -24,6 +24,7 @@ from hpctrain.inference.progress import SampleProgress, tell_supervisor
 from hpctrain.inference.restored_run import RestoredRun
 from hpctrain.inference.settings import result_options
 from hpctrain.launch.stop_relay import RelayedStopRequest
+from hpctrain.run_dir.code_record import CodeRecord
 from hpctrain.security.access import Access
 from hpctrain.train.job_task import TaskOnRank
 
@@ -67,7 +68,7 @@ def write_predictions(
             access = access or Access(private=True)
             run.note(f"the predictions are not encrypted; only {access} can read them")
         stack.enter_context(access.umask())
-        missing = ranks.once(lambda: folder.open(record, access, stack))
+        missing = ranks.once(lambda: folder.open({**record, "code": _own_code()}, access, stack))
         stack.enter_context(access.umask(afresh(folder.path)))
         predictor = Predictor(part, inputs, missing, batch_size, kept, tap)
         if dimensions := inputs.prediction_metadata.get("dimensions"):
@@ -121,6 +122,13 @@ def _record(
         "samples": len(inputs),
         "options": shell_line(options if given.ema else [*options, "--no-ema"]),
     }
+
+
+def _own_code() -> dict[str, list[int]]:
+    """Return the checksums of the user's modules. Call it once the task and the model are created."""
+    code = CodeRecord()
+    code.add_modules()
+    return code.checksums
 
 
 def _run_rounds(

@@ -4,6 +4,7 @@ format    version of this layout: see `migrations/job.py`
 origin    working_directory  that relative paths start from
           parallel           with parallel.strategy=auto, the settings of that section before the choice
           words              free options as they were on the command line: see `option_words.py`
+          job_file           its name, and the settings that it gave and no override replaced
           script             with `hpctrain.Run`, its file and arguments; the sections are then only those of a run
           seal               of an encrypted run: see `security/record_seal.py`
 run, data, ...               every setting, by section
@@ -16,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from hpctrain.base.url import without_credentials
 from hpctrain.errors import DataError, SettingsError
@@ -26,6 +27,13 @@ from hpctrain.job.option_words import FREE_OPTIONS, table_of
 from hpctrain.job.settings import Job
 from hpctrain.migrations.job import FORMAT, READ_FORMATS, migrated
 from hpctrain.security.access import Access
+
+
+class FileSettings(NamedTuple):
+    """The name of a job file, and the settings by "section.key" whose values came from it."""
+
+    name: str = ""
+    settings: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -40,6 +48,8 @@ class JobRecord:
         is_of_first_release: whether its data were read by the rules in `data/first_release.py`.
         script: the file and arguments of a script with `hpctrain.Run`; empty for a job.
         words: see `option_words.py`.
+        job_file: the settings that came from one.
+        guessed: the settings whose value an earlier release has guessed, so that any value matches the record.
         differences: notes on what the run now does differently, by the name of each setting that it has lost.
     """
 
@@ -51,6 +61,8 @@ class JobRecord:
     script: Sequence[str] = ()
     words: Mapping[str, str] = field(default_factory=dict)
     differences: Mapping[str, str] = field(default_factory=dict)
+    job_file: FileSettings = field(default_factory=FileSettings)
+    guessed: Sequence[str] = ()
 
     @property
     def access(self) -> Access:
@@ -74,7 +86,7 @@ class JobRecord:
             raise DataError(f"{self.path} is damaged: {' '.join(str(error).split()[:20])}") from None
 
 
-def record_content(job: Job, asked: Job) -> dict[str, Any]:
+def record_content(job: Job, asked: Job, job_file: FileSettings | None = None) -> dict[str, Any]:
     """The content of job.json for a run; `asked` is the job before any automatic choice."""
     origin: dict[str, Any] = {"working_directory": str(Path.cwd())}
     if asked.parallel.strategy == "auto":
@@ -84,6 +96,8 @@ def record_content(job: Job, asked: Job) -> dict[str, Any]:
         words |= {prefix + key: str(value) for key, value in options.items() if value in (inf, -inf)}
     if words:
         origin["words"] = words
+    if job_file and job_file.settings:
+        origin["job_file"] = job_file._asdict()
     return {"format": FORMAT, "origin": origin, **job.model_dump()}
 
 
@@ -131,7 +145,16 @@ def read_record(path: Path, text: str = "") -> JobRecord:
         [*map(str, script)] if isinstance(script := origin.get("script"), list) else (),
         words,
         origin.get("differences", {}),
+        _job_file_in(origin),
+        [*map(str, guessed)] if isinstance(guessed := origin.get("guessed"), list) else (),
     )
+
+
+def _job_file_in(origin: Mapping[str, Any]) -> FileSettings:
+    match origin.get("job_file"):
+        case {"name": str(name), "settings": list(settings)}:
+            return FileSettings(name, [*map(str, settings)])
+    return FileSettings()
 
 
 def _words_in(origin: Mapping[str, Any]) -> dict[str, str]:

@@ -4,8 +4,9 @@ no format   0.0.1 (3835b1a) and 0.0.2 (ef529ebf)
 format 1    0.1.0 to 0.7.0. A record that lacks a setting is older than that setting
 format 2    has no run.compat and no data.legacy_*. `data.earlier_readers` says how a run began to read its data
 
-A migration may add two entries to `origin`, which are never written: `is_of_first_release`, and `differences`, the
-notes on what the run now does differently, by the name of the setting that it has lost.
+A migration may add entries to `origin`, which are never written: `is_of_first_release`; `differences`, the notes on
+what the run now does differently, by the name of the setting that it has lost; and `guessed`, the settings whose value
+the run has guessed, so that any value may be given now.
 """
 
 from __future__ import annotations
@@ -53,11 +54,6 @@ def is_removed(name: str) -> bool:
     return name == LOST_COMPAT or name.startswith("data.legacy_")
 
 
-def may_be_guessed(name: str, recorded: object) -> bool:
-    """Whether a recorded value stands for any that is given now: up to 0.7.0, an empty encoding was guessed."""
-    return name == "data.encoding" and not recorded
-
-
 def _to_format_1(stored: Mapping[str, Any]) -> dict[str, Any]:
     content = {**deepcopy(dict(stored)), "format": 1}
     data, training, parallel = (content.get(section, {}) for section in ("data", "training", "parallel"))
@@ -95,6 +91,9 @@ def _to_format_2(stored: Mapping[str, Any]) -> dict[str, Any]:
         data.pop("augment", None)
     if has_task:
         data.pop("normalize_targets", None)
+
+    if "source" in data and not data.get("encoding"):
+        content.setdefault("origin", {})["guessed"] = ["data.encoding"]
 
     if data.pop("legacy_partition", False):
         differences[LOST_PARTITION] = MIXED_ROWS

@@ -23,6 +23,7 @@ class _RankRows(NamedTuple):
     is_first: bool
     places: Sequence[int]
     are_samples: bool
+    is_masked: bool
 
 
 class GatheredRows(NamedTuple):
@@ -32,12 +33,14 @@ class GatheredRows(NamedTuple):
         order: the indices that bring them into the order of the global batch.
         start, num_local: the first row of this replica, and the number of its rows without a filler.
         num_copies: the ranks of a replica.
+        is_masked: whether some rank has a masked array.
     """
 
     order: np.ndarray
     start: int
     num_local: int
     num_copies: int
+    is_masked: bool
 
 
 def array_gather(
@@ -47,9 +50,13 @@ def array_gather(
     rows = as_numbers(values)
     if rows is None:
         raise no_numbers_error(values)
-    gathered = agree_on_rows(world, rows, batch, place, note)
+    gathered = agree_on_rows(world, rows, batch, place, note, is_masked=np.ma.isMaskedArray(values))
     num_sent = gathered.num_local if place.is_first else 0
-    return take_rows(world.all_gather(rows[:num_sent]), gathered.order)
+    of_batch = take_rows(world.all_gather(rows[:num_sent]), gathered.order)
+    if not gathered.is_masked:
+        return of_batch
+    mask = np.ma.getmaskarray(values)[:num_sent].astype(np.uint8)
+    return np.ma.array(of_batch, mask=world.all_gather(mask)[gathered.order])
 
 
 def no_numbers_error(values: Any) -> ModelError:
@@ -67,11 +74,12 @@ def agree_on_rows(
     note: Callable[[str], None],
     *,
     has_gradient: bool = False,
+    is_masked: bool = False,
 ) -> GatheredRows:
     """Compare the `values` of the ranks, of any library, and find their order. All ranks. Raises ModelError."""
     if not values.ndim:
         raise ModelError("run.gather() got a single number: pass a row for each sample, (samples, ...)")
-    local = _describe(values, batch, place, has_gradient=has_gradient)
+    local = _describe(values, batch, place, has_gradient=has_gradient, is_masked=is_masked)
     of_ranks = world.comm.gather_objects(local)
     senders = {rows.replica: rows for rows in of_ranks if rows.is_first}
     _check(of_ranks, senders)
@@ -83,10 +91,13 @@ def agree_on_rows(
         note("run.gather() did not get one row for each sample, so the order of its rows depends on the ranks")
     replicas = np.repeat([*senders], [len(rows.places) for rows in senders.values()])
     start = int(np.argmax(replicas == local.replica)) if len(local.places) else 0
-    return GatheredRows(order, start, len(local.places), world.size // len(senders))
+    is_masked = any(rows.is_masked for rows in of_ranks)
+    return GatheredRows(order, start, len(local.places), world.size // len(senders), is_masked)
 
 
-def _describe(values: Any, batch: LoadedBatch | None, place: ReplicaPlace, *, has_gradient: bool) -> _RankRows:
+def _describe(
+    values: Any, batch: LoadedBatch | None, place: ReplicaPlace, *, has_gradient: bool, is_masked: bool
+) -> _RankRows:
     replica = place.replica
     length = 0 if batch and batch.is_filler else len(values)
     are_samples = batch is None or length == batch.num_samples
@@ -97,7 +108,7 @@ def _describe(values: Any, batch: LoadedBatch | None, place: ReplicaPlace, *, ha
     kind = f"{values.dtype} of shape ({shape})"
     if has_gradient:  # the backward pass needs all ranks
         kind += " with a gradient"
-    return _RankRows(kind, replica.number, place.is_first, places, are_samples)
+    return _RankRows(kind, replica.number, place.is_first, places, are_samples, is_masked)
 
 
 def _check(of_ranks: Sequence[_RankRows], senders: dict[int, _RankRows]) -> None:

@@ -42,6 +42,17 @@ def as_numbers(values: Any) -> Any | None:
     return None
 
 
+def without_masked(values: Any, weights: Any = None) -> tuple[Any, Any]:
+    """Return the values and the weights for a mean in which masked elements, as netCDF4 gives them, do not count."""
+    if np.ma.isMaskedArray(values):
+        if weights is None:
+            weights = values.count() if values.ndim else None
+        elif np.shape(weights) == values.shape:
+            weights = np.ma.array(weights, mask=np.ma.getmaskarray(values))
+        values = values.filled(0)
+    return values, weights.filled(0) if np.ma.isMaskedArray(weights) else weights
+
+
 def array_mean(world: Group, values: Any, weights: Any, *, is_filler: bool) -> tuple[Any, Any]:
     """See `Run.mean`; also its divisor. Ranks of a replica count with the same values, which cancels. All ranks."""
     values = _as_real_numbers("mean", values)

@@ -14,6 +14,8 @@ from hpctrain.base.printable import say
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.collectives.group import Group
 from hpctrain.job.run_settings import RunSettings
+from hpctrain.launch.environment import slurm_restarts
+from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.startup import Startup
 from hpctrain.launch.stop_relay import RelayedStopRequest
 from hpctrain.resilience.stop_request import StopRequest
@@ -119,6 +121,18 @@ class RunState(ABC):
     def learning_rate(self) -> float:
         """Internal: the rate in the last step of the first tracked optimizer; nan if there is none."""
         return float(self.timer.learning_rate)
+
+    @property
+    def is_restart(self) -> bool:
+        """Internal: whether a supervisor or Slurm has repeated the command, so that nobody could answer a refusal."""
+        return self.loaded.start.request.is_restart or bool(slurm_restarts())
+
+    @property
+    def may_repeat_samples(self) -> bool:
+        """Internal: whether a resume may begin a pass over a divided stream again."""
+        if self.checkpoint is None:
+            return True
+        return self.loaded.job.data.changed == "accept" or self.is_restart or bool(rehearsal_orders())
 
     @property
     def is_observed(self) -> bool:

@@ -11,7 +11,7 @@ from hpctrain.errors import ModelError, SettingsError
 from hpctrain.parallel.checks.check_interval import is_check_due
 from hpctrain.parallel.checks.counted_samples import do_samples_count
 from hpctrain.run.batch_gather import array_gather
-from hpctrain.run.batch_sums import array_mean, array_sum
+from hpctrain.run.batch_sums import array_mean, array_sum, without_masked
 from hpctrain.run.draws.script_draws import ScriptDraws
 from hpctrain.run.loader import RunLoader
 from hpctrain.run.loading.batch_source import LoadedBatch
@@ -66,6 +66,7 @@ class ScriptRun:
 
         # All ranks must describe the same batches.
         of_run: dict[str, Any] = {"seed": run.seed, "world": run.world, "note": loop.note_once}
+        of_run["may_repeat"] = run.may_repeat_samples
         source = batch_source(readable, batch_size, is_private=bool(loop.private), **of_run, **options)
         if lengths := {*self._run.world.comm.gather_objects(source.description)} - {source.description}:
             raise SettingsError(
@@ -90,7 +91,8 @@ class ScriptRun:
 
     def mean(self, values: Any, weights: Any, loader: RunLoader | None) -> Any:
         """See `Run.mean`."""
-        is_filler = self._is_filler(values, loader)
+        is_filler, has_weights = self._is_filler(values, loader), weights is not None
+        values, weights = without_masked(values, weights)
         if self._gives_tensor(values, weights):
             from hpctrain.run.torch_mean import global_mean
 
@@ -98,10 +100,10 @@ class ScriptRun:
         else:
             mean, divisor = array_mean(self._run.world, values, weights, is_filler=is_filler)
         self._check_losses(values)
-        if weights is not None:
+        if has_weights:
             self.divisors = self.divisors + divisor
         if self.loop.private and mean.requires_grad:
-            return self.loop.private.mean(mean, values, has_weights=weights is not None)
+            return self.loop.private.mean(mean, values, has_weights=has_weights)
         return mean
 
     def _check_losses(self, values: Any) -> None:
@@ -112,6 +114,7 @@ class ScriptRun:
     def sum(self, values: Any, loader: RunLoader | None) -> Any:
         """See `Run.sum`."""
         is_filler = self._is_filler(values, loader)
+        values, _ = without_masked(values)
         if not self._gives_tensor(values):
             return array_sum(self._run.world, values, self.loop.models.num_copies, is_filler=is_filler)
         from hpctrain.run.torch_mean import global_sum

@@ -64,6 +64,7 @@ class Session:
         self.notes = NoteHistory()
         self.owns_summary = False
         self._is_first = True
+        self._first_job = ""
         self._flights: NodeFlights | None = None
 
     def open(
@@ -76,6 +77,7 @@ class Session:
         group, start = self.world.group, loaded.start
         access = self.access = self.world.ranks.once(lambda: _access_of(loaded))
         self._is_first = start.is_first
+        self._first_job = start.request.job if start.is_first and not start.request.is_script else ""
         until_the_end.enter_context(access.umask())
 
         def create() -> RunDir | None:
@@ -159,6 +161,8 @@ class Session:
             "strategy": self.strategy,
             "notes": self.notes.entries(),
         }
+        if self._first_job and not self.owns_summary:  # a start that fails before its first step leaves no settings
+            summary["job"] = self._first_job
         tell_failure(str(summary["error"]), exit_code(error))
         if run_dir is None:
             return summary

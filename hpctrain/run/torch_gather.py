@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import torch
 
 from hpctrain.arrays.host_transfers import to_device
 from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
+from hpctrain.errors import ModelError
 from hpctrain.run.batch_gather import agree_on_rows, no_numbers_error
 from hpctrain.run.loading.batch_source import LoadedBatch
 from hpctrain.run.replica_place import ReplicaPlace
@@ -19,12 +21,20 @@ def global_values(
     world: Group, values: Any, batch: LoadedBatch | None, place: ReplicaPlace, note: Callable[[str], None]
 ) -> torch.Tensor:
     """See `Run.gather`. All ranks. Raises ModelError."""
+    if np.ma.isMaskedArray(values):  # a tensor has no mask
+        if values.dtype.kind == "f":
+            values = values.filled(np.nan)
+        elif np.ma.is_masked(values):
+            raise ModelError(
+                f"run.gather() got a masked array of {values.dtype}, but gives a tensor, which has no mask: pass "
+                "values.filled(-1), or convert it to floats, whose masked elements become NaN"
+            )
     try:
         rows = torch.as_tensor(values)
     except (TypeError, ValueError, RuntimeError):
         raise no_numbers_error(values) from None
     has_gradient = rows.requires_grad and torch.is_grad_enabled()
-    order, start, num_local, num_copies = agree_on_rows(world, rows, batch, place, note, has_gradient=has_gradient)
+    order, start, num_local, num_copies, _ = agree_on_rows(world, rows, batch, place, note, has_gradient=has_gradient)
     by_rank: torch.Tensor = _GatherRows.apply(rows[:num_local], world, place.is_first, start, num_copies)  # type: ignore[no-untyped-call,unused-ignore]
     return by_rank[to_device(torch.from_numpy(order), by_rank.device)]
 

@@ -29,7 +29,7 @@ from hpctrain.run_dir.trust import check_writers
 from hpctrain.slurm.interpreter_flags import add_interpreter_flags, interpreter_and_launcher
 from hpctrain.slurm.ranks_python import starts_container
 from hpctrain.sweep.changes import earlier_data, is_backup_of_other_job
-from hpctrain.sweep.edited_inputs import edited_inputs
+from hpctrain.sweep.edited_inputs import check_same_data, edited_inputs
 from hpctrain.sweep.grid import Grid, add_sweep_flags
 from hpctrain.sweep.record import SWEEP, SweepRecord, SweepRun
 from hpctrain.sweep.scheduler import Scheduler
@@ -143,6 +143,7 @@ def _sweep(given: argparse.Namespace, script: UserScript | None) -> int:
 def _run(grid: Grid, record: SweepRecord, supervisors: dict[RunSlot, list[str]]) -> int:
     slots = list(supervisors)
     runs = record.add(grid.points)
+    check_same_data(record, runs, is_accepted=grid.points[0].job.data.changed == "accept")
     points = {run.name: point for run, point in zip(runs, grid.points, strict=True)}
     earlier = {} if grid.script else earlier_data(map(record.run_dir, record.runs))
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from hpctrain.errors import HpctrainError
 from hpctrain.job.record import JobRecord, read_record
-from hpctrain.migrations.job import EARLIER_DATA_DEFAULTS, may_be_guessed
+from hpctrain.migrations.job import EARLIER_DATA_DEFAULTS
 from hpctrain.run.start.choose_services import evidence_with_backup
 from hpctrain.run.start.evidence import read_evidence
 from hpctrain.run_dir.run_dir import RunDir
@@ -25,7 +25,7 @@ def changed_settings(record: JobRecord, asked: Mapping[str, Any]) -> Values:
     return {
         name: value
         for name, value in recorded_settings(record).items()
-        if asked.get(name, value) != value and changes_results(name) and not may_be_guessed(name, value)
+        if asked.get(name, value) != value and changes_results(name) and name not in record.guessed
         if name != "model.revision"  # the record has the commit of the branch
     }
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -12,7 +13,8 @@ from pydantic import BaseModel, Field
 
 from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import read_json_object, write_json
-from hpctrain.errors import InputError
+from hpctrain.errors import HpctrainError, InputError
+from hpctrain.job.record import read_record
 from hpctrain.migrations.sweep import FORMAT, READ_FORMATS, migrated
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.status import RunStatus, read_status
@@ -31,6 +33,7 @@ class SweepRun(BaseModel):
         status, error: of the program, which may fail before or after its run. `SweepRecord.update` corrects them.
         state: the `SweepRecord.state_of` the run when that program ended; None if it is not known.
         origin: that of its `Point`; empty if it is not known.
+        data: a checksum of the files at each of its data paths when it began; empty if that is not known.
     """
 
     name: str = Field(pattern=r"^[0-9]+-[\w.-]*$")
@@ -40,6 +43,7 @@ class SweepRun(BaseModel):
     error: str = ""
     state: str | None = None
     origin: str = ""
+    data: dict[str, int] = {}
 
     @property
     def script(self) -> list[str]:
@@ -135,9 +139,9 @@ class SweepRecord:
         """The run of each point: a recorded one with its settings, or a new one. Raises InputError for another job."""
         swept = {name for point in points for name in point.swept} | {name for run in self.runs for name in run.swept}
         number = max((int(run.name.partition("-")[0]) for run in self.runs), default=0)
-        if (encoding := points[0].settings.get("data.encoding")) and "data.encoding" not in swept:
-            for earlier in self.runs:  # which may have begun with a guessed encoding
-                earlier.settings.setdefault("data.encoding", encoding)
+        for earlier in self.runs:
+            if added := points[0].settings.keys() - earlier.settings.keys() - swept:
+                earlier.settings |= {name: points[0].settings[name] for name in added & self._guessed(earlier)}
         self.runs = [run for run in self.runs if self._belongs(run, points, swept)]
 
         def key(settings: Values) -> frozenset[object]:
@@ -156,6 +160,11 @@ class SweepRecord:
             runs.append(run)
         self._check_no_origin_is_needed(runs, points, swept)
         return runs
+
+    def _guessed(self, run: SweepRun) -> set[str]:
+        with suppress(HpctrainError):  # it has not begun, or its own start will say what is damaged
+            return {*read_record(self.run_dir(run).job).guessed}
+        return set()
 
     def _check_no_origin_is_needed(self, runs: Sequence[SweepRun], points: Sequence[Point], swept: set[str]) -> None:
         """Branches go on without their checkpoint once it is removed, but a further run would start from nothing."""

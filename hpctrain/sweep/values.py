@@ -87,6 +87,8 @@ def is_among(name: str, keys: Iterable[str]) -> bool:
 
 def changes_results(name: str) -> bool:
     """False for settings that only say where a run is, and how it reads, saves, reports and communicates."""
+    if name == "data.changed":  # it only answers a refusal, so a repeated sweep must be able to add it
+        return False
     if facts := facts_of(name):
         return facts.effect is not Effect.NOTHING
     return not is_among(name, ("run", "checkpoint", "comm"))  # a script's own value, or one of another release

@@ -126,13 +126,13 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies | None, task: Task 
         make_private(trainer, job)
     if job.checkpoint.keep_base and FROZEN_BASE in trainer.state:
         keep_copy(trainer.state[FROZEN_BASE], run.dir, run.session.world.ranks)
-    if job.training.ema:
-        notes += (f"evaluations use the moving average (EMA) of the weights, with decay {job.training.ema}",)
     run.startup.end("resume")
 
     # Record the job, and show the header.
     run.reports.describe(
-        record_content(job, asked), trainer.data.preparation, b"" if run.world.rank else survey.content()
+        record_content(job, asked, run.loaded.job_file),
+        trainer.data.preparation,
+        b"" if run.world.rank else survey.content(),
     )
     staging_notes = staged.notes if staged else ()
     info = run_info(trainer, (*staging_notes, *trainer.notes, *of_data, *notes))

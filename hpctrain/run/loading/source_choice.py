@@ -75,6 +75,7 @@ def batch_source(
     batch_sampler: Any = None,
     cost: Any = None,
     is_private: bool = False,
+    may_repeat: bool = True,
     **options: Any,
 ) -> BatchSource:
     """See `Run.loader`; `dataset` is from `readable_dataset`. All ranks. Raises SettingsError and DataError."""
@@ -94,9 +95,8 @@ def batch_source(
         if shuffle:
             note(f"shuffle=True has no effect on the {name}: a stream is read in its own order")
         divided = divided or getattr(dataset, "divided", False) is True
-        return StreamSource(
-            dataset, int(batch_size), collate, world, note=note, drop_last=drop_last, divided=divided, **common
-        )
+        of_stream: dict[str, Any] = {"drop_last": drop_last, "divided": divided, "may_repeat": may_repeat}
+        return StreamSource(dataset, int(batch_size), collate, world, note=note, **of_stream, **common)
     if divided:
         raise SettingsError(
             f"divided=True is for an IterableDataset: each rank reads only its samples of a {name} anyway"

@@ -56,9 +56,14 @@ class StreamSource:
         note: Callable[[str], None],
         drop_last: bool = False,
         divided: bool = False,
+        may_repeat: bool = True,
         **options: Any,
     ) -> None:
-        """`world`: the ranks that read each batch together; None: no others. Raises SettingsError for `options`."""
+        """`world`: the ranks that read each batch together; None: no others. Raises SettingsError for `options`.
+
+        `may_repeat`: whether a pass that was divided in another way begins again, instead of being refused.
+        """
+        self._may_repeat = may_repeat
         self._dataset, self._name, self._batch_size = dataset, type(dataset).__name__, batch_size
         self._collate, self._world, self._drop_last, self._is_divided = collate, world, drop_last, divided
         self._seed, self._rank, self._note = seed, rank, note
@@ -150,8 +155,10 @@ class StreamSource:
         if start and state:
             text = (
                 f"the {self._name} was divided among {_readers(state['readers'])}, and now among {_readers(readers)}: "
-                f"its pass begins again, so the samples of its first {start:,} batches may be used twice"
+                f"its pass has to begin again, so the samples of its first {start:,} batches may be used twice"
             )
+            if not self._may_repeat:
+                raise _everywhere(f"{text}. Resume with the earlier numbers, or set data.changed=accept")
             self._note(warning("resume-other-order", text))
         states = [self._first_state if self._is_touched else None] * readers[1]
         if self.ended and self.ended["readers"] == readers:

@@ -15,7 +15,6 @@ from hpctrain.base.formatting import listed
 from hpctrain.base.notes import warning
 from hpctrain.base.signatures import signature_of
 from hpctrain.errors import SettingsError
-from hpctrain.launch.environment import slurm_restarts
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.set_up_edits import is_option, is_scalar_tensor, shown
 from hpctrain.run.saving.tracked_model import tracked_model
@@ -91,9 +90,8 @@ class OptimizerEdits:
         resumed, self._resumed, self._is_due = self._resumed, {}, False
         problems = [problem for label in resumed if (problem := problem_of(label, resumed[label]))]
         problems = next(filter(None, self._run.world.rank_group.gather(problems)), [])
-        # A script may compute its rate from the number of ranks, and nobody answers the refusal of a requeued job.
-        is_restart = self._run.loaded.start.request.is_restart or slurm_restarts()
-        if problems and not (self._has_other_ranks or is_restart):
+        # A script may compute its rate from the number of ranks.
+        if problems and not (self._has_other_ranks or self._run.is_restart):
             error = SettingsError(problems[0])
             error.is_everywhere = True
             raise error

@@ -43,6 +43,13 @@ def evidence_with_backup(run: RunEvidence, place: str) -> RunEvidence:
     return find.evidence_with_backup(run, place)
 
 
+def check_backup_is_mounted(place: str, directory: Path) -> None:
+    """Raise SettingsError if the store of backups at this place seems to be on a disk that is away."""
+    from hpctrain.services.backup import find
+
+    find.check_is_mounted(place, directory)
+
+
 def directories_with_backup(folder: Path, place: str) -> set[str]:
     """The names of the run directories in this folder that have a backup at this place. Raises HpctrainError."""
     from hpctrain.services.backup import find

@@ -10,7 +10,7 @@ from hpctrain.checkpoint import manifest
 from hpctrain.errors import SettingsError
 from hpctrain.launch.environment import SETTINGS
 from hpctrain.run.start.evidence import RunEvidence, SourceEvidence
-from hpctrain.run.start.request import StartRequest
+from hpctrain.run.start.request import OF_SETTINGS, StartRequest
 
 
 class StartKind(StrEnum):
@@ -167,12 +167,22 @@ def _resume(request: StartRequest, run: RunEvidence) -> Start:
     if run.witness:
         raise lost_run_error(request, run)
     if not run.has_begun or bool(run.recorded("origin", "script")) != request.is_own_loop:
+        _check_job_is_given(request, run)
         searched = f", and {run.backup_place} has no backup of one" if run.backup_place else ""
         return start(StartKind.NEW, f"the directory holds no run{searched}")
     if run.identity and run.identity.parent:
         origin = Path(run.identity.parent.checkpoint)
         return start(StartKind.RESUME, f"the run has no checkpoint yet, and began with {origin}", origin)
     return start(StartKind.RESUME, "the run has no checkpoint yet")
+
+
+def _check_job_is_given(request: StartRequest, run: RunEvidence) -> None:
+    """Raise SettingsError if the command relies on the settings of a failed start, and would train the packaged job."""
+    if run.failed_job and request.is_packaged and (run.failed_job, request.job) != (OF_SETTINGS, OF_SETTINGS):
+        raise SettingsError(
+            f"the first start in {run.path} has failed before its first step, so it has left no settings to resume: "
+            f"give the whole command again, with {run.failed_job}. To train the built-in job there, set run.resume=no"
+        )
 
 
 def _from_checkpoint(request: StartRequest, run: RunEvidence | None, source: SourceEvidence) -> Start:

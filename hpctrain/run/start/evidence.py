@@ -33,6 +33,7 @@ class RunEvidence:
         newest_step: of its checkpoints that have a file, damaged or not.
         record: the text of its job.json; empty without one.
         status, ended_step: of its summary.
+        failed_job: the `StartRequest.job` of a first start that has failed before its first step.
         witness: a file that shows that the run has had checkpoints; empty if none does.
         backup_place: where a backup was looked for, without credentials.
         has_backup: whether there is one with a checkpoint.
@@ -47,6 +48,7 @@ class RunEvidence:
     witness: str = ""
     backup_place: str = ""
     has_backup: bool = False
+    failed_job: str = ""
 
     @property
     def has_checkpoint(self) -> bool:
@@ -117,6 +119,7 @@ def read_evidence(path: Path) -> RunEvidence:
             record=_record(run_dir, identity),
             status=status,
             ended_step=summary["steps"] if isinstance(summary.get("steps"), int) else NO_STEP,
+            failed_job=str(summary.get("job", "")),
         )
         return evidence if evidence.has_checkpoint else replace(evidence, witness=_witness(run_dir, evidence))
     except OSError as error:

@@ -11,7 +11,7 @@ from hpctrain.errors import SettingsError
 from hpctrain.job.describe import by_full_name, written
 from hpctrain.job.inherit import OF_ONE_START, inherit
 from hpctrain.job.load import job_of
-from hpctrain.job.record import JobRecord, read_record
+from hpctrain.job.record import FileSettings, JobRecord, read_record
 from hpctrain.job.run_settings import is_of_scripts, script_job
 from hpctrain.job.settings import Job
 from hpctrain.job.source import JobSource
@@ -59,10 +59,13 @@ def load_command(
     record = _record(start)
     without_file = bool(command.task) and _record_replaces_file(start, record)
     source = given.with_overrides(_decided_settings(start, with_name=without_file), without_file=without_file)
+    file = None if without_file else command.job_file
+    deleted = _deleted_lines(file, source, record)
+    job_file = _file_settings(file, source, record)
     if record and command.is_own_loop:
         source = _inherit_in_script(source, record, start)
     elif record:
-        source = _inherit_in_job(source, record, start, num_ranks, by_mpi=by_mpi)
+        source = _inherit_in_job(source, record, start, num_ranks, deleted, by_mpi=by_mpi)
     for name, value in source.inherited.items():
         assert record
         check_has_credentials(record.path, name, value)
@@ -70,11 +73,26 @@ def load_command(
     _check_readers(job, start)
     if job.privacy.is_on:
         start = replace(start, request=start.request.without_data())
-    changes = _changes(source, job, record) if record else {}
+    changes = _changes(source, job, record, deleted) if record else {}
     notes = (*search.notes, *notes_on_requeue(start), *_notes(source, start, changes), *_notes_on_defaults(source, job))
     if record:
         notes += _notes_on_lost_settings(record, job)
-    return LoadedJob(job, start, record, notes, changes)
+    return LoadedJob(job, start, record, notes, changes, job_file)
+
+
+def _deleted_lines(file: Path | None, source: JobSource, record: JobRecord | None) -> set[str]:
+    """The settings that this job file gave to the run, and no longer has. Another file may only add to the record."""
+    if file is None or record is None or record.job_file.name != file.name:
+        return set()
+    return {*record.job_file.settings} - source.given
+
+
+def _file_settings(file: Path | None, source: JobSource, record: JobRecord | None) -> FileSettings:
+    if file:
+        name, settings = file.name, [setting for setting in source.given if setting.count(".") == 1]
+    else:
+        name, settings = record.job_file if record else FileSettings()
+    return FileSettings(name, sorted({*settings} - source.overridden))
 
 
 def _check_readers(job: Job, start: Start) -> None:
@@ -122,14 +140,16 @@ def _record(start: Start) -> JobRecord | None:
 
 
 def _inherit_in_job(
-    given: JobSource, record: JobRecord, start: Start, num_ranks: int | None, *, by_mpi: bool
+    given: JobSource, record: JobRecord, start: Start, num_ranks: int | None, deleted: set[str], *, by_mpi: bool
 ) -> JobSource:
     if record.script:
         raise SettingsError(f"{record.path.parent} is the run of a script: continue it by starting {record.script[0]}")
     _check_same_kind(given, record)
     run = start.request.run
-    without = {"run.name"} if not run.dir else set()  # the name says where the run is
-    local_ranks = record.settings.get("run.local_ranks", 0)
+    without = {*deleted}
+    if not run.dir:
+        without.add("run.name")  # the name says where the run is
+    local_ranks = 0 if "run.local_ranks" in deleted else record.settings.get("run.local_ranks", 0)
     if by_mpi or num_ranks not in (None, local_ranks) or "run.local_ranks" in given.given:
         without.add("run.local_ranks")
         local_ranks = run.local_ranks
@@ -164,10 +184,10 @@ def _check_same_kind(given: JobSource, record: JobRecord) -> None:
         )
 
 
-def _changes(source: JobSource, job: Job, record: JobRecord) -> dict[str, str]:
+def _changes(source: JobSource, job: Job, record: JobRecord, deleted: set[str]) -> dict[str, str]:
     is_open = job.parallel.strategy == "auto"
     now = by_full_name(job.model_dump())
-    given = source.given | source.overridden
+    given = source.given | source.overridden | deleted
     return {
         name: f"{name} was {written(value)} and is {written(now[name])}"
         for name, value in record.settings.items()

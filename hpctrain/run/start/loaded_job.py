@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from hpctrain.base.url import without_credentials
 from hpctrain.job.describe import by_full_name
 from hpctrain.job.inherit import OF_ONE_START
-from hpctrain.job.record import JobRecord
+from hpctrain.job.record import FileSettings, JobRecord
 from hpctrain.job.settings import Job
 from hpctrain.run.start.decision import Start
 
@@ -22,6 +22,7 @@ class LoadedJob:
         record: of the run that it continues, if any.
         notes: for the user.
         changes: by the name of each setting that differs from the record, how.
+        job_file: for its record.
     """
 
     job: Job
@@ -29,6 +30,7 @@ class LoadedJob:
     record: JobRecord | None = None
     notes: tuple[str, ...] = ()
     changes: Mapping[str, str] = field(default_factory=dict)
+    job_file: FileSettings = field(default_factory=FileSettings)
 
     @property
     def has_other_arguments(self) -> bool:

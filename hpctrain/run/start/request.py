@@ -20,6 +20,9 @@ from hpctrain.run_dir.identity import Statement
 DATA = "data "
 """Before the digest of a task's argument that is no number and no text."""
 
+OF_SETTINGS = "its own data or model"
+"""Stands for the packaged job with such settings."""
+
 OPENED: set[Path] = set()
 """The directories that a launcher has given to runs of this process. No later run of it may take one by mistake."""
 
@@ -68,6 +71,7 @@ class StartRequest:
         backup: checkpoint.backup; None if that is not given.
         task_options: those that are given.
         command: a digest that is the same for each launch of the command.
+        job: what it trains: the name of its job file, `OF_SETTINGS`, or nothing for the packaged job as it is.
         has_outer_dir, has_outer_resume: whether these settings are among the outer ones.
         is_restart: whether a supervisor or Slurm has launched the command again.
         earlier_runs: by their directories, those that earlier launches of the supervisor have opened.
@@ -79,6 +83,8 @@ class StartRequest:
     task_options: Mapping[str, Any] = field(default_factory=dict)
     statement: Statement = field(default_factory=Statement)
     command: str = ""
+    job: str = ""
+    is_packaged: bool = False
     is_own_loop: bool = False
     has_outer_dir: bool = False
     has_outer_resume: bool = False
@@ -105,6 +111,8 @@ class StartRequest:
             task_options=given.task.options,
             statement=_statement(command),
             command=digest([run.resume, *words]),
+            job=_job_of(source),
+            is_packaged=source.is_packaged,
             is_own_loop=command.is_own_loop,
             has_outer_dir=has_outer_dir,
             has_outer_resume="run.resume" in outer.given,
@@ -133,6 +141,12 @@ class StartRequest:
 def digest(value: object) -> str:
     """A short text that stands for the `repr` of a value, which may contain secrets."""
     return hashlib.sha256(ascii(value).encode()).hexdigest()[:16]
+
+
+def _job_of(source: JobSource) -> str:
+    if not source.is_packaged:
+        return source.name
+    return OF_SETTINGS if any(name.startswith(("data.", "model.")) for name in source.given) else ""
 
 
 def _statement(command: Command) -> Statement:

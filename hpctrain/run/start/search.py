@@ -20,8 +20,8 @@ from pathlib import Path
 from hpctrain.base.formatting import listed
 from hpctrain.base.fresh_files import afresh
 from hpctrain.errors import CheckpointError, SettingsError
-from hpctrain.run.start.choose_services import directories_with_backup, evidence_with_backup
-from hpctrain.run.start.decision import Start, decide
+from hpctrain.run.start.choose_services import check_backup_is_mounted, directories_with_backup, evidence_with_backup
+from hpctrain.run.start.decision import Start, StartKind, decide
 from hpctrain.run.start.evidence import RunEvidence, read_evidence, read_source, recorded_backup_place
 from hpctrain.run.start.recognize import notes_on_new_run, recognize
 from hpctrain.run.start.request import StartRequest
@@ -49,7 +49,10 @@ class RunSearch:
         """The decision for the request."""
         request, run = self._request, self._find()
         if request.checkpoint is None:
-            return decide(request, run, None)
+            start = decide(request, run, None)
+            if start.kind is StartKind.NEW and self._asks_backup and request.backup and request.run.resume == "auto":
+                check_backup_is_mounted(request.backup, run.path if run else RUNS)
+            return start
         source = read_source(request.checkpoint, run.path if run else None)
         if request.has_outer_resume and not source.is_own and source.run and self._is_other_run(source.run):
             self.notes.append(f"run.resume is not used here: it names another run of the script, {source.run.path}")

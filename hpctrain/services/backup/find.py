@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import os.path
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 
+from hpctrain.base.url import is_url
 from hpctrain.errors import CheckpointError, SettingsError, StoreUnavailableError
 from hpctrain.run.start.evidence import RunEvidence
 from hpctrain.run_dir.backup_identity import BackupIdentity, directories_in, folders_of
@@ -141,6 +143,22 @@ def evidence_with_backup(run: RunEvidence, place: str) -> RunEvidence:
     return replace(
         run, has_backup=True, identity=run.identity or backup.identity, record=run.record or backup.index.job
     )
+
+
+def check_is_mounted(place: str, directory: Path) -> None:
+    """Raise SettingsError if a store lies below an empty folder that no disk is mounted on.
+
+    It would pass for a store without a backup, and a new run would begin in this directory.
+    """
+    if is_url(place) or os.path.exists(place):
+        return
+    folder = next(parent for parent in Path(place).absolute().parents if os.path.exists(parent))
+    with suppress(OSError):  # the test of the store reports it
+        if not (any(folder.iterdir()) or folder.is_mount() or directory.absolute().is_relative_to(folder)):
+            raise SettingsError(
+                f"checkpoint.backup: {place} does not exist, and {folder} is empty, as if its disk were not mounted. "
+                f"A backup of this run may be on that disk: mount it. To begin a new run, create {place}"
+            )
 
 
 def directories_with_backup(folder: Path, place: str) -> set[str]:

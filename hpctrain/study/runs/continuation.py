@@ -23,7 +23,6 @@ from hpctrain.job.source import JobSource
 from hpctrain.job.unused import missing_kind
 from hpctrain.launch.directory_lock import LOCK
 from hpctrain.launch.user_script import UserScript
-from hpctrain.migrations.job import may_be_guessed
 from hpctrain.run_dir.moved_paths import PATH_SETTINGS, moved_root, present_path, with_present_paths
 from hpctrain.study.runs.launch import find_launcher, is_found_launcher
 from hpctrain.study.runs.study_plan import STUDY, PlannedRun, StudyPlan, read_plan
@@ -199,7 +198,7 @@ def _differences(plan: StudyPlan, planned: PlannedRun, record: JobRecord) -> Ite
     for name, then in record.settings.items():
         if name in OF_ONE_START or now.get(name, then) == then or missing_kind(name, record.settings.get):
             continue
-        if may_be_guessed(name, then):
+        if name in record.guessed:
             continue
         if name in PATH_SETTINGS and then and now[name] and not is_url(then) and _is_moved(then, now[name]):
             continue

@@ -205,7 +205,9 @@ class StreamLoader(TaskLoader):
 
     def _open(self, batch_size: int) -> StreamSource:
         world = self._run.world if self._is_together else None
-        return self._stream.open_source(batch_size, world=world, note=self._note, drop_last=self.drop_last)
+        return self._stream.open_source(
+            batch_size, world=world, note=self._note, drop_last=self.drop_last, may_repeat=self._run.may_repeat_samples
+        )
 
     def evaluation_length(self, batch_size: int) -> int:
         """It is known once `evaluation` has come to its last batch."""

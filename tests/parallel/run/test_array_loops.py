@@ -159,3 +159,15 @@ def test_own_batches_in_epochs_give_no_total_of_steps(group, folder, capsys):
     shown = capsys.readouterr().out
     assert "/4  epoch" not in shown
     assert group.rank or "step 1  epoch 1/4" in " ".join(shown.split()).replace(" epoch", "  epoch")
+
+
+@pytest.mark.parametrize("gives_tensors", [False, True])
+def test_masked_elements_do_not_count(run, gives_tensors):
+    field = np.ma.masked_equal(np.where(X > 0.5, np.float32(9e36), X), np.float32(9e36))
+    (batch,) = run.loader(range(len(X)) if gives_tensors else {"ids": Y}, len(X), shuffle=False)
+    local = field[np.asarray(batch if gives_tensors else batch["ids"])]
+    weights = np.full(local.shape, 2.0)
+    assert float(run.mean(local)) == pytest.approx(field.mean())
+    assert float(run.mean(local * weights, weights)) == pytest.approx(field.mean())
+    np.testing.assert_allclose(run.sum(local), field.sum(0), rtol=1e-6)
+    np.testing.assert_array_equal(np.ma.filled(run.gather(local), np.nan), field.filled(np.nan))

@@ -176,8 +176,8 @@ def stopped_early(folder, kind, stop=0, *, asks=False):
                 weights = model.weight.detach()
             elif kind == "nn":
                 model = hpctrain.nn.Linear(np, 3, 1, np.float32)
-                hpctrain.distribute(model, hpctrain.optim.Sgd(model.parameters(), 0.1), group=run.world)
-                weights = next(iter(model.parameters())).value
+                hpctrain.distribute(model, hpctrain.optim.Sgd(model.named_parameters(), lr=0.1), group=run.world)
+                weights = dict(model.named_parameters())["weight"].value
             else:
                 model = weights = np.zeros(3)
             run.track(model=model)

@@ -3,6 +3,8 @@
 import json
 import shutil
 import signal
+import sys
+from types import ModuleType
 
 import numpy as np
 import pytest
@@ -86,6 +88,20 @@ def test_stopped_predictions_go_on_with_their_weights_on_other_ranks(world, fold
     assert command(world, "evaluate", folder / "run", "--out", folder / "scores.json") == 0
     reported = json.loads((folder / "run/summary.json").read_text())["final"]["test_loss"]
     assert json.loads((folder / "scores.json").read_text())["loss"] == pytest.approx(reported)
+
+
+def test_predictions_of_edited_code_are_not_kept(world, folder, monkeypatch):
+    words = [*train(world, folder, Centred()), "--out", folder / "out"]
+    monkeypatch.setitem(sys.modules, "transforms", ModuleType("transforms"))
+
+    def predict(source, file):
+        world.ranks.once(lambda: (folder / file).write_text(source))
+        sys.modules["transforms"].__file__ = str(folder / file)
+        return command(world, "predict", *words)
+
+    assert predict("SCALE = 1", "transforms.py") == predict("SCALE = 1  # a comment", "moved.py") == 0
+    with pytest.raises(hpctrain.InputError, match=r"made with other code \(transforms\.py as it was then"):
+        predict("SCALE = 2", "transforms.py")
 
 
 @pytest.mark.slow

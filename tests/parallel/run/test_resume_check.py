@@ -410,7 +410,7 @@ def test_options_that_the_checkpoint_overrides_are_refused_but_not_at_a_restart(
     edits |= {SGD: "SGD(model.parameters(), 0.01, weight_decay=0.5)"}
     with refused("lr and weight_decay of SGD, but"):
         start(edits, stop=5)
-    monkeypatch.setattr("hpctrain.run.saving.optimizer_edits.slurm_restarts", lambda: 1)
+    monkeypatch.setattr("hpctrain.run.run_state.slurm_restarts", lambda: 1)
     for stop in (5, 8):
         assert printed(edits, stop=stop).count("note: the script has changed lr and weight_decay of SGD, but") == 1
 

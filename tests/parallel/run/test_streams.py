@@ -176,12 +176,15 @@ def test_a_divided_stream_gives_each_sample_once_and_is_continued(folder, kind, 
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.most_ranks(2)
-def test_a_divided_pass_begins_again_on_other_ranks(on_ranks, folder):
+def test_a_divided_pass_begins_again_on_other_ranks_only_if_that_is_accepted(on_ranks, folder, monkeypatch):
     stopped(folder, Files(), 2, divided=True)
     for _ in on_ranks(1):
+        with pytest.raises(hpctrain.InputError, match=r"used twice\. Resume with the earlier numbers"):
+            script(folder, Files(), divided=True)
+        monkeypatch.setenv("HPCTRAIN_SETTINGS", "data.changed=accept")
         first, second = script(folder, Files(), divided=True)
         assert_each_once([first[2:], second])
-        assert "among 2 replicas, and now among 1 replica: its pass begins again" in notes_of(folder)
+        assert "among 2 replicas, and now among 1 replica: its pass has to begin again" in notes_of(folder)
 
 
 @pytest.mark.slow

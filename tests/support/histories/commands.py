@@ -90,6 +90,7 @@ class Commands:
         self.script = self.folds
         self.while_down = lambda: None
         self.fold = 0
+        self._begin("end", 0)
         self._world = joined_world()
         commands = self
 

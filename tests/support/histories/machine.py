@@ -97,7 +97,7 @@ class Operator(RuleBasedStateMachine):
         self.folder = tempfile.mkdtemp(prefix="histories-")
         self.patch.chdir(self.folder)
         write_files()
-        Path("mnt").mkdir()
+        Path("mnt/backups").mkdir(parents=True)
         self.commands = Commands(self.patch)
         self.commands.while_down = lambda: Path("job.toml").write_text(f"{JOB}lr = 0.3\nweight_decay = 0.5")
         self.lines, self.num_projects = [], 0
@@ -157,6 +157,8 @@ class Operator(RuleBasedStateMachine):
         if rate is None and (self.kind != "job" or recorded.recorded_rate is None):
             rate = 0.02
         Path("job.toml").write_text(JOB + (f"lr = {rate}" if rate else ""))
+        if rate and self.kind == "job":  # unlike a line of the file, this stays when a later command omits it
+            settings.append(f"optimizer.lr={rate}")
         rate = rate or recorded.recorded_rate
         script = [project if self.kind == "script" else "own", order, str(rate), str(length), str(size)]
         if self.kind == "job":
@@ -168,7 +170,8 @@ class Operator(RuleBasedStateMachine):
 
         done = self.commands.run([*settings, *more], script, **dict(launch))
 
-        assert done.code in ((2,) if is_wrong else (0, 75, KILLED)) or is_lost, done.output
+        waits_for_disk = not self.is_mounted and "its disk were not mounted" in done.output
+        assert done.code in ((2,) if is_wrong else (0, 75, KILLED)) or is_lost or waits_for_disk, done.output
         trained = [visit for visit in done.visits if visit.last_step > visit.first_step or visit.saved]
         assert not (is_wrong and trained), done.output
         if not trained:

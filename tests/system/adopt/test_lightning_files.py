@@ -123,7 +123,7 @@ def operator_class(forked, request):
         library = request.param
 
         def launch(self, script, run_dir):
-            variables = {"HPCTRAIN_SETTINGS": f"run.dir={run_dir} {SETTINGS}"}
+            variables = {"HPCTRAIN_SETTINGS": f"run.dir={run_dir} data.changed=accept {SETTINGS}"}
             code, output = forked(str(self.working_directory), 1, True, variables, [str(script)])
             print(self.plan, code, output)
             assert "Traceback" not in output

@@ -49,7 +49,7 @@ def test_the_setting_gives_the_bits_of_the_same_table_in_utf_8(encoding, launch,
 
 
 def test_a_sweep_a_study_and_predictions_go_on_with_the_setting(launch, tmp_path):
-    """They have recorded no encoding, like those that guessed it."""
+    """Their records are made to look like those of a release that guessed the encoding."""
     (tmp_path / "t.csv").write_text("x,y\n" + "".join(f"{row % 7},{row % 2}\n" for row in range(200)))
     job = "data.source=csv data.path=t.csv model.kind=mlp model.engine=numpy run.curves=false"
     (tmp_path / "job.toml").write_text("")
@@ -64,4 +64,8 @@ def test_a_sweep_a_study_and_predictions_go_on_with_the_setting(launch, tmp_path
             done = launch("python", "-m", "hpctrain", *command.format(setting, run=run).split(), cwd=tmp_path)
             assert done.returncode == 0, done.stderr
             assert "other settings" not in done.stdout
+            for path in [*tmp_path.rglob("job.json"), *tmp_path.rglob("_predictions.json")]:
+                record = json.loads(path.read_text())
+                record.pop("code", None)
+                path.write_text(json.dumps({**record, "format": 1}))
     assert len([*tmp_path.glob("sweep/runs/*")]) == 1

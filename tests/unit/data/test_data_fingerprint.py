@@ -95,6 +95,7 @@ Y = np.arange(300) % 3
 def stored(open_ranks, tmp_path, monkeypatch):
     """The fingerprint of arrays that are written to a file, and count as large."""
     monkeypatch.setattr("hpctrain.data.measure._FEW_VALUES", 0)
+    monkeypatch.setattr("hpctrain.data.measure._MOST_UNSCALED_VALUES", 0)
     monkeypatch.setattr("hpctrain.data.share.CHUNK_BYTES", 37 * 8 * 4)
 
     def fingerprint_of(x, y, source="npy", size=1, **settings):
@@ -135,6 +136,12 @@ def test_checksums_stay_the_same_in_all_formats_and_releases(stored):
     for source, x in (("npy", X), ("npy", X.astype(float)), ("csv", X), ("parquet", X)):
         found = stored(x, Y, source)
         assert (found["some inputs"], found["some targets"]) == (357181269, 256065914)
+
+
+def test_edited_pixels_are_noticed_without_normalisation(stored, monkeypatch):
+    monkeypatch.setattr("hpctrain.data.measure._MOST_UNSCALED_VALUES", X.size)
+    pixels = X.astype(np.uint8)
+    assert differences(stored(pixels, Y), stored(swapped(pixels), Y, size=2)) == ["some inputs"]
 
 
 def test_without_a_pass_over_the_inputs_labels_are_compared_and_a_note_says_so(stored):

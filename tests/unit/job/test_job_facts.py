@@ -84,7 +84,9 @@ def test_a_setting_of_an_optimizer_names_those_that_use_it() -> None:
 
 
 def test_a_script_is_told_which_settings_it_takes() -> None:
-    with pytest.raises(SettingsError, match=r"run\.stage only works in jobs.* takes training\.max_steps, comm\.check"):
+    with pytest.raises(
+        SettingsError, match=r"run\.stage only works in jobs.* takes data\.changed, training\.max_steps"
+    ):
         script_settings(["run.stage=node"])
     with pytest.raises(SettingsError, match=r"did you mean comm\.stall_seconds"):
         script_settings(["comm.stall_second=1"])

@@ -14,6 +14,7 @@ from support.histories.commands import Killed
 import hpctrain
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.errors import SettingsError
+from hpctrain.job.settings import Optimizer
 from hpctrain.key import main as key_main
 from hpctrain.launch.supervision import supervision
 from hpctrain.run_dir.identity import RunIdentity
@@ -266,3 +267,42 @@ def test_format_1_of_the_identity_is_read_and_a_newer_one_refused():
     assert RunIdentity.of(content).content() == content | {"statement": content["statement"] | {"loops": ""}}
     with pytest.raises(SettingsError, match="has format 2"):
         RunIdentity.of({**content, "format": 2})
+
+
+def test_a_line_that_is_deleted_from_the_job_file_gets_its_default(commands):
+    def optimizer_after(steps, *settings, file="job.toml"):
+        words = [*[file] * bool(file), *JOB, *AGAIN, f"training.max_steps={steps}", *settings]
+        assert commands.call("train.__main__", *words).code == 0
+        recorded = json.loads(Path("r/job.json").read_text())["optimizer"]
+        return recorded["lr"], recorded["weight_decay"]
+
+    plain = Path("job.toml").read_text()
+    Path("job.toml").write_text(f"{plain}lr = 0.05\nweight_decay = 0.25")
+    assert optimizer_after(2, "optimizer.lr=0.02") == (0.02, 0.25)
+    assert optimizer_after(4, file="") == (0.02, 0.25)
+    Path("job.toml").write_text(plain)
+    assert optimizer_after(6) == (0.02, Optimizer().weight_decay)
+    Path("job.toml").write_text(f"{plain}weight_decay = 0.25")
+    optimizer_after(8)
+    Path("longer.toml").write_text("")
+    assert optimizer_after(10, file="longer.toml") == (0.02, 0.25)
+
+
+def test_a_failed_first_start_is_not_resumed_as_the_built_in_job(commands):
+    assert commands.run([*JOB, *AGAIN, "data.target=nothing"]).code == 2
+    for more in ([], ["data.test_fraction=0.5"]):
+        refused = commands.call("train.__main__", *AGAIN, *more)
+        assert (refused.code, "give the whole command again, with job.toml" in refused.output) == (2, True)
+    assert spans(commands.run([*JOB, *AGAIN])) == [(0, 6)]
+
+
+def test_a_backup_on_a_disk_that_is_away_lets_no_new_run_begin(commands):
+    words = [*JOB, *AGAIN, "checkpoint.backup=disk/store"]
+    assert spans(commands.run(words)) == [(0, 6)]
+    shutil.rmtree("r")
+    os.rename("disk", "away")
+    os.mkdir("disk")
+    refused = commands.run(words)
+    assert (refused.code, "as if its disk were not mounted" in refused.output) == (2, True)
+    os.rename("away", "disk")
+    assert spans(commands.run([*words, "training.max_steps=8"])) == [(6, 8)]

@@ -34,6 +34,27 @@ def test_a_removed_sweep_is_only_restored_for_the_same_settings(commands, rate, 
     assert (read_rows("s/results.csv") == [before]) == is_restored
 
 
+def test_a_sweep_does_not_mix_old_and_new_data(commands):
+    longer = (*SWEEP, "--over=optimizer.lr=0.01,0.02")
+    assert commands.sweep(*RATES).code == 0
+    table = Path("train.csv").read_text()
+    Path("train.csv").write_text(table.replace("5.0", "6.0"))
+    for words in (RATES, longer):
+        refused = commands.sweep(*words)
+        assert (refused.code, "train.csv has changed since 001-lr-0.01" in refused.output) == (2, True)
+    assert commands.sweep(*RATES, "data.changed=accept").code == 0
+    Path("train.csv").write_text(table)
+    assert commands.sweep(*longer).code == 0
+
+
+@pytest.mark.parametrize(("version", "code"), [(1, 0), (2, 2)])
+def test_only_runs_that_have_guessed_their_encoding_match_any(commands, version, code):
+    commands.sweep(*RATES)
+    record = json.loads((RUN / "job.json").read_text())
+    (RUN / "job.json").write_text(json.dumps({**record, "format": version}))
+    assert commands.sweep(*RATES, "data.encoding=cp1252").code == code
+
+
 def begin_as_0_6(commands, *words, **settings):
     """Its files have format 1, and its sweep.json has these further settings."""
     commands.sweep(*words)
