@@ -51,7 +51,7 @@ class LoopArrival:
         self._load_sources = load_sources
         # Ranks may have different arguments, such as --local-rank, but must agree on what they load again.
         self._edits = SetUpEdits(run.tracked, note, self._ranks.once(checksum_of_program))
-        self._optimizers = OptimizerEdits(run)
+        self._optimizers = OptimizerEdits(run, self._edits.is_set_anew)
         self._changes = SetUpChanges(run.tracked, note)
         self._run = run
         self._finished = FinishedLoops(run)
@@ -264,7 +264,7 @@ class LoopArrival:
 
     def end_step(self) -> None:
         """What has changed since the set-up is the work of training. Raises SettingsError for an ignored edit."""
-        self._optimizers.after_step(self._edits.is_set_anew)
+        self._optimizers.after_step()
         self._finished.after_step()
         self._last_loop = ""
         self._changes.end()

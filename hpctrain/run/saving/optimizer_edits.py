@@ -31,17 +31,21 @@ class _Resumed(NamedTuple):
     optimizer: Any
     given: _Options
     loaded: _Options
+    follows_new_rate: bool  # of a scheduler: the rate had changed when it was tracked, probably by its constructor
 
 
 class OptimizerEdits:
     """All ranks call each method.
 
+    `is_set_anew`: whether the script's set-up has assigned an option of an object after its load.
+
     Attributes:
         recorded: for checkpoints, the class and the options of each optimizer, by its name and its number.
     """
 
-    def __init__(self, run: RunState) -> None:
+    def __init__(self, run: RunState, is_set_anew: Callable[[Any, str], bool] = lambda *_: False) -> None:
         self._run = run
+        self._is_set_anew = is_set_anew
         self.recorded: dict[str, tuple[str, _Options]] = {}
         self._known: WeakValueDictionary[int, Any] = WeakValueDictionary()  # by their ids
         self._resumed: dict[str, _Resumed] = {}
@@ -61,7 +65,7 @@ class OptimizerEdits:
                 self._known[id(optimizer)] = optimizer
                 label, given = f"{name} {number}", _options_of(optimizer)
                 if is_resumed and label in self.recorded:
-                    self._resumed[label] = _Resumed(optimizer, given, given)
+                    self._resumed[label] = _Resumed(optimizer, given, given, self._has_new_rate(optimizer))
                     self._unloaded.append(label)
                 else:
                     self._resumed.pop(label, None)
@@ -73,12 +77,9 @@ class OptimizerEdits:
             self._resumed[label] = self._resumed[label]._replace(loaded=_options_of(self._resumed[label].optimizer))
         self._unloaded.clear()
 
-    def after_step(self, is_set_anew: Callable[[Any, str], bool] = lambda *_: False) -> None:
-        """Raise SettingsError if the first step has ignored an edit. For that step, the script may set options itself.
-
-        `is_set_anew`: whether the script's set-up has assigned an option of an object after the load.
-        """
-        self._check(lambda label, resumed: self._ignored_by_step(label, resumed, is_set_anew))
+    def after_step(self) -> None:
+        """Raise SettingsError if the first step has ignored an edit. For that step, a script may set options itself."""
+        self._check(self._ignored_by_step)
 
     def without_step(self) -> None:
         """Raise SettingsError if the training is over, so that its weights would pass for the result of an edit."""
@@ -98,8 +99,8 @@ class OptimizerEdits:
         for problem in problems:
             self._run.note(warning("resume-ignores-edit", problem))
 
-    def _ignored_by_step(self, label: str, resumed: _Resumed, is_set_anew: Callable[[Any, str], bool]) -> str:
-        optimizer, given, loaded = resumed
+    def _ignored_by_step(self, label: str, resumed: _Resumed) -> str:
+        optimizer, given, loaded, follows_new_rate = resumed
         kind, present, in_use = type(optimizer).__name__, _options_of(optimizer), _options_of(optimizer, rate="lr")
         earlier_kind, earlier = self.recorded[label]
         if kind != earlier_kind:
@@ -107,7 +108,7 @@ class OptimizerEdits:
                 f"the script has changed {earlier_kind} to {kind}, which gets the options and the state of "
                 f"{earlier_kind} from the checkpoint: change it back, or start again in another directory"
             )
-        edited = [key for key in _edited(given, earlier) if not is_set_anew(optimizer, key)]
+        edited = [key for key in _edited(given, earlier) if not self._is_set_anew(optimizer, key)]
         ignored = [key for key in edited if in_use.get(key) != given[key] != loaded.get(key) == present.get(key)]
         # The next resume finds an ignored edit again, unless the number of ranks explains it.
         self.recorded[label] = kind, given if self._has_other_ranks else given | {key: earlier[key] for key in ignored}
@@ -117,14 +118,17 @@ class OptimizerEdits:
                 f"the script has changed {listed(ignored)} of {kind}, but the values of the checkpoint stay: "
                 f"{remedy}, or start again in another directory"
             )
-        if kind in _WITH_OWN_RATE and is_set_anew(optimizer.optimizer, "lr"):
-            has_new_base = is_set_anew(optimizer, "base_lrs") or is_set_anew(optimizer.optimizer, "max_lr")
+        if self._has_new_rate(optimizer) and not follows_new_rate:
+            has_new_base = self._is_set_anew(optimizer, "base_lrs") or self._is_set_anew(optimizer.optimizer, "max_lr")
             if not has_new_base:
                 return f"{kind} will replace the rates that the script has set: {_remedy(optimizer.optimizer, ['lr'])}"
         return ""
 
+    def _has_new_rate(self, scheduler: Any) -> bool:
+        return type(scheduler).__name__ in _WITH_OWN_RATE and self._is_set_anew(scheduler.optimizer, "lr")
+
     def _ignored_by_end(self, label: str, resumed: _Resumed) -> str:
-        optimizer, given, loaded = resumed
+        optimizer, given, loaded, _ = resumed
         kind, (earlier_kind, earlier) = type(optimizer).__name__, self.recorded[label]
         edited = [key for key in _edited(given, earlier) if given[key] != loaded.get(key)]
         if kind == earlier_kind and not edited:

@@ -170,4 +170,5 @@ def test_masked_elements_do_not_count(run, gives_tensors):
     assert float(run.mean(local)) == pytest.approx(field.mean())
     assert float(run.mean(local * weights, weights)) == pytest.approx(field.mean())
     np.testing.assert_allclose(run.sum(local), field.sum(0), rtol=1e-6)
-    np.testing.assert_array_equal(np.ma.filled(run.gather(local), np.nan), field.filled(np.nan))
+    gathered = run.gather(local).numpy() if gives_tensors else run.gather(local).filled(np.nan)
+    np.testing.assert_array_equal(gathered, field.filled(np.nan))

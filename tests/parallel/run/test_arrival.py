@@ -375,3 +375,17 @@ def test_ranks_with_different_arguments_agree_on_what_they_load_again(group, fol
                 total += 1
                 run.step()
     assert total.item() == 12
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_rate_that_follows_the_ranks_is_never_refused(on_ranks, folder):
+    def train(steps):
+        with hpctrain.Run("test", *QUIET, dir=folder) as run:
+            run.track(optimizer=torch.optim.SGD([torch.zeros(1, requires_grad=True)], 0.1 * run.world.size))
+            for _ in run.steps(steps):
+                run.step()
+        return run.num_steps
+
+    train(1)
+    for _ in on_ranks(1):
+        assert [train(2), train(3)] == [2, 3]
