@@ -174,8 +174,8 @@ class LoopArrival:
             text = f"another loop over run.epochs() gets the state of that with {listed(missing)}. {LOOP_OVER_ALL}"
             self._note(warning("resume-other-fold", text))
 
-    def leave_epochs(self, *, is_skipped: bool, is_complete: bool) -> None:
-        """The position has left it."""
+    def leave_epochs(self, *, is_skipped: bool, is_complete: bool, is_fold: bool) -> None:
+        """The position has left it. `is_fold`: whether it lies in a loop of the script, so that another may follow."""
         self.begin_section()
         if is_skipped and self._position.loops_ahead is None:
             self._load_at_beginning()
@@ -183,7 +183,7 @@ class LoopArrival:
             if self._target and self._target[0] == "pass" and is_complete:
                 self._load()  # the run has no steps left
             self._target = None
-            self._keep(f"epochs {self._position.phase}", is_together=is_complete)
+            self._keep(f"epochs {self._position.phase}", may_gather=is_complete and is_fold)
         self._edits.begin()
 
     def begin_section(self) -> None:
@@ -192,7 +192,7 @@ class LoopArrival:
         self._landmark = _BEGINNING
 
     @contextmanager
-    def in_steps(self, first: int, end: int) -> Iterator[None]:
+    def in_steps(self, first: int, end: int, *, is_fold: bool) -> Iterator[None]:
         """Context of a loop over `run.steps`, which has the steps from `first` to `end` left."""
         self._count("steps")
         loop, is_skipped, is_complete = f"steps {end}", False, False
@@ -213,13 +213,13 @@ class LoopArrival:
             is_complete = True
         finally:
             if not (is_skipped or self._position.is_inside):
-                self._keep(loop, is_together=is_complete)
+                self._keep(loop, may_gather=is_complete and is_fold)
             self._edits.begin()
 
-    def _keep(self, loop: str, *, is_together: bool) -> None:
+    def _keep(self, loop: str, *, may_gather: bool) -> None:
         if not self._run.summary:  # else a stop request has ended the loop, and the run
             self._last_loop = loop
-            self._finished.keep(loop, is_together=is_together)
+            self._finished.keep(loop, may_gather=may_gather)
 
     def _skip(self, loop: str) -> None:
         """The code after this finished loop is about to run again. Raises InputError."""

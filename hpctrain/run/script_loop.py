@@ -197,7 +197,8 @@ class ScriptLoop:
         if position.is_inside:
             raise SettingsError("run.epochs() is used inside a loop over run.epochs(): use range() for the inner one")
         self._num_epochs, is_left = number, False
-        is_skipped = not position.enter_epochs(self.stack.call().headers, self.stack.rounds())
+        call = self.stack.call()
+        is_skipped = not position.enter_epochs(call.headers, self.stack.rounds())
         self.passes.begin_section()
         try:
             self.arrival.enter_epochs()
@@ -215,7 +216,7 @@ class ScriptLoop:
                 self._step_end.mark_changed()
             position.leave_epochs()
             self.passes.begin_section()
-            self.arrival.leave_epochs(is_skipped=is_skipped, is_complete=is_left)
+            self.arrival.leave_epochs(is_skipped=is_skipped, is_complete=is_left, is_fold=bool(call.around))
 
     def _end_epoch(self, *, is_last: bool) -> None:
         if self._is_at_limit and self._step_end.is_saved:
@@ -233,7 +234,9 @@ class ScriptLoop:
     def steps(self, number: int) -> Iterator[int]:
         """See `Run.steps`."""
         self._total_steps = number
-        with self.arrival.in_steps(self.run.num_steps, number), self.position.in_steps(self.stack.call().headers):
+        call = self.stack.call()
+        in_steps = self.arrival.in_steps(self.run.num_steps, number, is_fold=bool(call.around))
+        with in_steps, self.position.in_steps(call.headers):
             self.checks.on_loop(has_rounds=self.run.num_steps < number)
             self._begin_work()
             for step in range(self.run.num_steps, number):

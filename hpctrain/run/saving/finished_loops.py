@@ -39,16 +39,20 @@ class FinishedLoops:
         self._ranks = run.world.rank_group
         self._ended: dict[str, Any] = {}  # the states of the loops that have ended since the last step
 
-    def keep(self, loop: str, *, is_together: bool) -> None:
-        """A loop has ended. Unless it `is_together`, an exception may have ended it on this rank alone."""
+    def keep(self, loop: str, *, may_gather: bool) -> None:
+        """A loop has ended. Unless it `may_gather` the parts of a model, this does not communicate.
+
+        It must not after `break`, which looks like an exception that has ended the loop on this rank alone.
+        """
         self._ended[loop] = None
         models = self._tracked.saved_models()
         are_local = all(map(_is_whole_on_each_rank, models.values()))
         weights = {}
         if not are_local:
-            if not is_together:
+            if not may_gather:
                 return
             num_weights = sum(one.state.num_weights() for model in models.values() for one in model.synchronizers)
+            num_weights += sum(self._ranks.gather(sum(_num_frozen(model.module) for model in models.values())))
             if self._ranks.once(lambda: not self._has_room(num_weights * _BYTES_OF_WEIGHT)):
                 return
             weights = {name: state_dict(model.module)["model"] for name, model in models.items()}
@@ -107,6 +111,12 @@ class FinishedLoops:
 def _is_whole_on_each_rank(model: TrackedModel) -> bool:
     plans = [synchronizer.plan for synchronizer in model.synchronizers]
     return all(plan.is_plain and not plan.weight_sync.passes_are_collective for plan in plans)
+
+
+def _num_frozen(module: Any) -> int:
+    if not is_torch(module):
+        return 0
+    return sum(weight.numel() for weight in module.parameters() if not weight.requires_grad)
 
 
 def _local_weights(module: Any) -> Any:
