@@ -60,6 +60,6 @@ def copy_access(record: JobRecord, *, looks_at_data: bool = False) -> Access:
     """Who may read a copy of what is in a run directory, such as an export or a comparison."""
     if not record.access:
         with suppress(DataError):  # the reader of a damaged record reports it
-            find = result_access if looks_at_data else kept_access
-            return find(record.job(), [record.path.parent, record.path])
+            job, run_files = record.job(), [record.path.parent, record.path]
+            return result_access(job, run_files) if looks_at_data else kept_access(job, run_files)
     return record.access
