@@ -43,7 +43,7 @@ def serve():
             if code is None:
                 os.dup2(output.fileno(), 1)
                 os.dup2(output.fileno(), 2)
-                signal.alarm(120)
+                signal.alarm(300)  # a fork server for workers imports the libraries again
                 code = run_rank(ranks, settings, argument, port)
                 sys.stdout.flush()
                 for worker in multiprocessing.active_children():
