@@ -126,6 +126,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     "run.start.loaded_job",  # holds one
     "train.torch_private_job",  # every setting may change a step that is replayed
     *("train.build_trainer", "train.build_model", "train.job_task"),  # give each component its sections
+    "train.job_data",  # the same, and model, loss and privacy decide how targets are scaled
     *("train.tasks.built_in_task", "train.tasks.torch_user_task"),  # give each component its sections
     *("train.tasks.torch_factory_job", "train.tasks.torch_distribute_task"),  # the same
     *("train.preflight", "train.tasks.find_task", "train.forecast.memory_check"),  # check one, and name its settings

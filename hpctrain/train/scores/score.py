@@ -126,7 +126,7 @@ class Scorer:
                 self._note('figures by class need scikit-learn: pip install "hpctrain[report]"')
                 adds_others = False
             # A user's task numbers its classes itself, as 0 and 1. Those of files are only in alphabetical order.
-            is_ordered = (job.has_task and not job.task.kind) or job.data.is_unchecked
+            is_ordered = bool(job.task.factory) or job.data.is_unchecked
             num_samples = _known_length(data.test)
             standard = StandardMetrics.choose(
                 form, training, num_samples, adds_others=adds_others, is_ordered=is_ordered

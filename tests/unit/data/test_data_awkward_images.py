@@ -184,6 +184,20 @@ def test_all_16_bits_are_read(tmp_path: Path, name: str, channels: tuple[int, ..
     np.testing.assert_array_equal((read_pixels(tmp_path / name, keeps_grey=True) * 257).round(), expected)
 
 
+@pytest.mark.parametrize("is_compressed", [False, True])  # libtiff decodes only compressed files
+@pytest.mark.parametrize("order", ["<", ">"])
+def test_all_16_bits_of_a_colour_tiff_are_read(tmp_path: Path, order: str, is_compressed: bool) -> None:
+    values = np.random.default_rng(0).integers(0, 2**16, (8, 16, 3), np.uint16)
+    strip = values.astype(f"{order}u2").tobytes()
+    strip = zlib.compress(strip) if is_compressed else strip
+    # Width, height, bits, compression, RGB, the start of the strip, channels, and the rows and bytes of the strip.
+    tags = {256: 16, 257: 8, 258: 16, 259: 8 if is_compressed else 1, 262: 2, 273: 122, 277: 3, 278: 8, 279: len(strip)}
+    head = (b"II" if order == "<" else b"MM") + struct.pack(f"{order}HIH", 42, 8, len(tags))
+    entries = b"".join(struct.pack(f"{order}HHIH2x", tag, 3, 1, value) for tag, value in tags.items())
+    (tmp_path / "1.tif").write_bytes(head + entries + bytes(4) + strip)
+    np.testing.assert_array_equal((read_pixels(tmp_path / "1.tif") * 257).round(), values)
+
+
 @pytest.fixture
 def dim(tmp_path: Path) -> Path:
     """As a camera of a microscope writes them: 400 counts, and 60 more in the picture."""
