@@ -51,8 +51,8 @@ class _WorldOfParent:
 
     def __init__(self, launcher: Launcher) -> None:
         self.rank, self.Get_rank = launcher.rank, lambda: launcher.rank
-        if launcher.size is not None:
-            self.size, self.Get_size = launcher.size, lambda: launcher.size
+        if (size := launcher.size) is not None:
+            self.size, self.Get_size = size, lambda: size
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):

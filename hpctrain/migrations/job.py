@@ -91,6 +91,8 @@ def _to_format_2(stored: Mapping[str, Any]) -> dict[str, Any]:
         data.pop("augment", None)
     if has_task:
         data.pop("normalize_targets", None)
+    elif not content.get("model", {}).get("factory"):
+        content.get("model", {}).pop("sync_batch_norm", None)
 
     if "source" in data and not data.get("encoding"):
         content.setdefault("origin", {})["guessed"] = ["data.encoding"]

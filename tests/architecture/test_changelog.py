@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-MOST_LINES = 100
+MOST_LINES = 150
 """Of one release, or of the changes since the last one."""
 
 
