@@ -73,7 +73,11 @@ class Adoption:
         error = None
         try:
             with mpi_kept_open(self.open_run):
-                run_program(script.words)
+                try:
+                    run_program(script.words)
+                finally:
+                    if self._run and not (self._is_left_alone or self._run.summary):
+                        self._run.stop_request.wait_for_relay()
         except BaseException as ending:
             if self._is_left_alone:
                 raise

@@ -6,15 +6,17 @@ import os
 import signal
 import socket
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
 
 from hpctrain.launch.stop_relay import StopRelay
-from hpctrain.launch.supervision import StopOrder
+from hpctrain.launch.supervision import StopOrder, supervision
 from hpctrain.resilience.stop_request import StopRequest
 
 _SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
+_SECONDS_FOR_RELAY = 60.0  # in a large world, ranks look for a request only every few seconds
 
 
 class SharedStopRequest(StopRequest):
@@ -44,6 +46,18 @@ class SharedStopRequest(StopRequest):
         self._relay.close()
         for number in _SIGNALS:
             signal.signal(number, signal.SIG_IGN)
+
+    def wait_for_relay(self) -> None:
+        """At the end of the script: let its handler hear a request that is on its way. The handler may raise.
+
+        Ranks hear a request at slightly different times. If the handler of the first exits, a collective of the others
+        fails before their own handlers have saved.
+        """
+        files = supervision()
+        if self.script_listens and files and files.read_stop():
+            deadline = time.monotonic() + _SECONDS_FOR_RELAY
+            while not self and time.monotonic() < deadline:
+                time.sleep(0.01)
 
     @property
     def script_listens(self) -> bool:
