@@ -146,7 +146,7 @@ def _channels_first(file: Any, legacy: LegacyReader, *, keeps_grey: bool, is_unc
         pixels = read_image(file, legacy=legacy, keeps_grey=keeps_grey, is_unchecked=True)
     else:
         pixels = read_pixels(file, keeps_grey=keeps_grey)
-    return np.moveaxis(np.atleast_3d(pixels), -1, 0)
+    return np.asarray(np.moveaxis(np.atleast_3d(pixels), -1, 0))
 
 
 def open_source(options: SourceOptions) -> Images:
