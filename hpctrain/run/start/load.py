@@ -88,6 +88,7 @@ def _deleted_lines(file: Path | None, source: JobSource, record: JobRecord | Non
 
 
 def _file_settings(file: Path | None, source: JobSource, record: JobRecord | None) -> FileSettings:
+    settings: Sequence[str]
     if file:
         name, settings = file.name, [setting for setting in source.given if setting.count(".") == 1]
     else:

@@ -26,7 +26,7 @@ class EngineDefaults(Protocol):
 
     terms: Sequence[str] = ()
     levers: str = ""
-    batch_norm = BatchNormChoice()
+    batch_norm: BatchNormChoice = BatchNormChoice()
     class_weights: Any = None
 
     @property

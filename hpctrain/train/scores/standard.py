@@ -52,7 +52,7 @@ class StandardMetrics:
         `is_ordered`: whether the second of two classes is the positive one by default, whatever its name.
         """
         names: list[str] = [*training.metrics]
-        fitting = OF_VALUES if form.kind == "values" else (*_OF_COUNTS, *_OF_SCORES)
+        fitting: Sequence[str] = OF_VALUES if form.kind == "values" else (*_OF_COUNTS, *_OF_SCORES)
         num_scores = num_samples * form.rows_per_sample * (1 if form.is_binary else form.width)
         for name in names:
             if name not in fitting:
