@@ -197,15 +197,28 @@ def _export(given: Namespace) -> int:
         if given.format == "pretrained":
             what = _export_pretrained(checkpoint, draft, given)
         else:
-            num_arrays = export(checkpoint, draft, ema=given.ema, tracked=given.name)
+            is_standard = _has_standard_targets(checkpoint)
+            num_arrays = export(checkpoint, draft, ema=given.ema, tracked=given.name, has_standard_targets=is_standard)
             which = ", the moving average (EMA) of its weights" * bool(given.ema and checkpoint.names(EMA))
             what = f"{num_arrays} arrays of the model after step {checkpoint.step}{which}"
             if complex128_arrays(checkpoint, given.name):
                 what += "; complex128 is rounded to complex64, because safetensors lacks it"
+            if is_standard:
+                what += "; its outputs are standardised, and load_model gives them the units of the targets"
     say(f"{given.file}: {what}{'; signed' * bool(given.sign)}")
     if choice := describe_choice(checkpoint, given.name):
         say(f"note: {choice}")
     return 0
+
+
+def _has_standard_targets(checkpoint: Checkpoint) -> bool:
+    from hpctrain.data.preparation_file import from_state
+    from hpctrain.data.saved_preparation import SavedPreparation
+
+    if "preparation" not in checkpoint.state:
+        return False
+    arrays = from_state(checkpoint.state["preparation"], str(checkpoint.path))
+    return SavedPreparation(arrays, {}, is_resumed=False).has_standard_targets
 
 
 def _check_export_options(given: Namespace) -> None:

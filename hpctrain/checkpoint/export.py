@@ -9,10 +9,12 @@ import numpy as np
 
 from hpctrain.base.whole_file import room_for, whole_file, why_not_written
 from hpctrain.checkpoint.reader import Checkpoint
-from hpctrain.checkpoint.tensor_file import encode_tensors, num_bytes
+from hpctrain.checkpoint.tensor_file import WeightFile, encode_tensors, num_bytes
 from hpctrain.checkpoint.weights import TreeTensor, tree_tensors, weight_arrays
 from hpctrain.errors import CheckpointError
 from hpctrain.layout.shards import whole
+
+_TARGETS = "hpctrain.normalize_targets"  # an optional key of the file's metadata
 
 
 class _Array:
@@ -45,7 +47,9 @@ def complex128_arrays(checkpoint: Checkpoint, tracked: str = "") -> dict[str, tu
     return {name: tuple(kind.shape) for name, kind in kinds.items() if kind.dtype == "complex128"}
 
 
-def export(checkpoint: Checkpoint, path: Path, *, ema: bool = True, tracked: str = "") -> int:
+def export(
+    checkpoint: Checkpoint, path: Path, *, ema: bool = True, tracked: str = "", has_standard_targets: bool = False
+) -> int:
     """Write the model's arrays to a new file at `path`, with the names of its state_dict(); returns their number.
 
     `ema`, `tracked`: see `weight_arrays`. Raises CheckpointError if the file cannot be written.
@@ -59,8 +63,16 @@ def export(checkpoint: Checkpoint, path: Path, *, ema: bool = True, tracked: str
         arrays[name] = checkpoint.read(stored[name]).view(np.complex128).reshape(shape).astype(np.complex64)
     try:
         with whole_file(path) as file:
-            file.writelines(encode_tensors(arrays))
+            file.writelines(encode_tensors(arrays, metadata={_TARGETS: "standard"} if has_standard_targets else {}))
     except OSError as error:
         needed, why = sum(map(num_bytes, arrays.values())), why_not_written(error, path)
         raise CheckpointError(f"cannot write {path}: {why}; {room_for(path, needed, why)}") from error
     return len(arrays)
+
+
+def predicts_standard_targets(path: Path) -> bool:
+    """Whether this is an export of a model that has learned values in units of their deviation."""
+    try:
+        return WeightFile(path).metadata.get(_TARGETS) == "standard"
+    except CheckpointError:  # it may be a run directory; the load of the weights reports a damaged file
+        return False

@@ -58,7 +58,9 @@ def is_on_gpu(values: Values) -> TypeGuard[GpuValues]:
     return bool(getattr(values, "gpu_library", ""))
 
 
-def encode_header(tensors: Mapping[str, Values], codes: Mapping[str, str] | None = None) -> tuple[bytes, list[str]]:
+def encode_header(
+    tensors: Mapping[str, Values], codes: Mapping[str, str] | None = None, metadata: Mapping[str, str] | None = None
+) -> tuple[bytes, list[str]]:
     """Return the first bytes of a file with these arrays, and their names in the order in which they must follow.
 
     Raises CheckpointError for a dtype or a name that the format does not support. `codes`: "BF16" for arrays with its
@@ -68,7 +70,7 @@ def encode_header(tensors: Mapping[str, Values], codes: Mapping[str, str] | None
         raise CheckpointError(f'a tensor cannot be called "{_METADATA}": safetensors reserves this name')
     # Same order as in the safetensors library: with the widest dtypes first, all arrays are aligned.
     names = sorted(tensors, key=lambda name: (-tensors[name].dtype.itemsize, name))
-    header: dict[str, object] = {_METADATA: {"format": "pt"}}
+    header: dict[str, object] = {_METADATA: {"format": "pt", **(metadata or {})}}
     offset = 0
     for name in names:
         array = tensors[name]
@@ -81,9 +83,11 @@ def encode_header(tensors: Mapping[str, Values], codes: Mapping[str, str] | None
     return len(text).to_bytes(8, "little") + text, names
 
 
-def encode_tensors(tensors: Mapping[str, Values], codes: Mapping[str, str] | None = None) -> Iterator[memoryview]:
+def encode_tensors(
+    tensors: Mapping[str, Values], codes: Mapping[str, str] | None = None, metadata: Mapping[str, str] | None = None
+) -> Iterator[memoryview]:
     """Yield all bytes of such a file, in pieces."""
-    header, names = encode_header(tensors, codes)
+    header, names = encode_header(tensors, codes, metadata)
     yield memoryview(header)
     for name in names:
         for piece in _pieces(tensors[name]):
@@ -120,6 +124,7 @@ class WeightFile:
 
     Attributes:
         shapes: of its tensors, by name.
+        metadata: the texts in its header.
     """
 
     def __init__(self, path: Path) -> None:
@@ -131,7 +136,7 @@ class WeightFile:
                 length = int.from_bytes(file.read(8), "little")
                 header = json.loads(file.read(length if length <= _MOST_HEADER_BYTES else 0))
                 end = file.seek(0, os.SEEK_END) - 8 - length
-            header.pop(_METADATA, None)
+            self.metadata = dict(header.pop(_METADATA, None) or {})
             for name, tensor in header.items():
                 code, (start, stop) = tensor["dtype"], map(index, tensor["data_offsets"])
                 if code not in (*_CODES, "BF16"):

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
 from hpctrain.base.formatting import size
+from hpctrain.checkpoint.export import predicts_standard_targets
 from hpctrain.collectives.group import Group
 from hpctrain.comm.object_tree import reduce_objects, shift_objects
 from hpctrain.comm.solo import Solo
@@ -68,8 +70,11 @@ class JobData:
         """The data of this job. `is_resumed`: also from a checkpoint that has no preparation."""
         # A user's model may expect the targets as they are, as one that ends in a sigmoid does.
         standardizes = not job.has_own_model and bool(job.data.path)
-        if saved is None:
-            standardizes = standardizes and not (job.training.initial_weights or is_resumed)
+        if saved is None and is_resumed:
+            standardizes = False
+        elif saved is None:
+            if job.training.initial_weights:
+                standardizes = predicts_standard_targets(Path(job.training.initial_weights))
         elif not len(saved.arrays["classes"]):  # the weights of a classifier have learned no values
             standardizes = saved.has_standard_targets
         standardizes = standardizes and job.may_be_regression and not job.privacy.is_on

@@ -19,6 +19,7 @@ from hpctrain.data.sources.csv_numbers import NumberFormat
 _SUM = re.compile(r"((grand |sub)?totals?|sum|summe|gesamt(summe)?|totale|totaal|somme|suma)\b", re.IGNORECASE)
 _MEAN = re.compile(r"(average|avg|mean|mittelwert|durchschnitt|moyenne)\b", re.IGNORECASE)
 _LAST_RECORDS = 20  # among which totals and empty rows are searched
+_MOST_UNNAMED = 3  # rows such as means and deviations may follow the sums
 _CELLS_AT_ONCE = 2**11
 _FEWEST_ROWS = 10  # with fewer, a row may equal the sum of the others by chance
 _ROUNDING = 1e-3  # relative; a spreadsheet sums the values before it rounds them
@@ -42,9 +43,13 @@ def find_totals(index: CsvIndex, first: int, width: int, numbers: NumberFormat) 
         if len(cells) != width or not _words_in(cells):
             break
         named.append((record, cells))
-    record, cells = named[-1] if named else filled[-1]
-    are_totals = _are_named_totals if named else _are_sums
-    return record if are_totals(cells, rows_before(record), numbers) else None
+    if named:
+        record, cells = named[-1]
+        return record if _are_named_totals(cells, rows_before(record), numbers) else None
+    for record, cells in filled[-_MOST_UNNAMED:]:
+        if len(cells) == width and _are_sums(cells, rows_before(record), numbers):
+            return record
+    return None
 
 
 def _words_in(cells: Sequence[str]) -> dict[int, str]:
@@ -74,21 +79,25 @@ def _are_named_totals(last: Sequence[str], chunks: Iterator[list[list[str]]], nu
 
 
 def _are_sums(last: Sequence[str], chunks: Iterator[list[list[str]]], numbers: NumberFormat) -> bool:
-    """Whether at least two numbers of a row without a name, and half of them, are the sums of their columns.
+    """Whether numbers of a row without a name are the sums of their columns.
 
-    Only columns without negative numbers count. So the search ends in the first rows of an ordinary table.
+    One is enough if its column is positive throughout. Otherwise it takes two, and half of the row, because a sparse
+    column may fit by chance. Only columns without negative numbers count, so the search ends early in ordinary tables.
     """
     (stated,) = _values([last], len(last), numbers)
     needed = max(2, np.isfinite(stated).sum() / 2)
-    may_be_sum, (sums, counts) = stated > 0, np.zeros((2, len(last)))
+    may_be_sum, is_dense, (sums, counts, largest) = stated > 0, stated > 0, np.zeros((3, len(last)))
     for rows in chunks:
         values = _values(rows, len(last), numbers)
         sums += np.nansum(values, axis=0)
         counts += (values > 0).sum(axis=0)
+        largest = np.fmax(largest, np.fmax.reduce(values, axis=0, initial=0))
+        is_dense &= (values > 0).all(axis=0)
         may_be_sum &= ~(values < 0).any(axis=0) & (sums * (1 - _ROUNDING) <= stated)
-        if may_be_sum.sum() < needed:
+        if may_be_sum.sum() < needed and not (may_be_sum & is_dense).any():
             return False
-    return bool((may_be_sum & _are_equal(stated, sums) & (counts >= _FEWEST_ROWS)).sum() >= needed)
+    fits = may_be_sum & _are_equal(stated, sums) & (counts >= _FEWEST_ROWS)
+    return bool(fits.sum() >= needed or (fits & is_dense & (stated > _FAR_ABOVE * largest)).any())
 
 
 def _are_equal(stated: np.ndarray, computed: np.ndarray) -> np.ndarray:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from pathlib import Path
 
 import h5py
@@ -10,6 +12,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.data import id_columns
@@ -159,6 +162,16 @@ def test_ids_of_a_large_table_are_sampled_with_their_repeats(monkeypatch, open_r
         open_ranks(3, source="csv", path=write("a.csv", store_id=ROWS, label=ROWS % 2))
 
 
+@pytest.mark.parametrize("setting", ["auto", "none"])
+def test_a_job_from_an_exported_file_scales_its_targets_as_the_exported_run_did(setting):
+    words = ["data.source=csv", f"data.path={write('a.csv', a=NOISE[:, 0], price=PRICES)}", "model.kind=mlp"]
+    words += ["model.engine=numpy", "training.max_steps=1", "run.curves=false", f"data.normalize_targets={setting}"]
+    subprocess.run([sys.executable, "-m", "hpctrain.train", *words, "run.dir=run"], check=True, capture_output=True)
+    assert checkpoint_command(["export", "run", "model.safetensors"]) == 0
+    units = opened("a.csv", "training.initial_weights=model.safetensors").train.targets.units
+    assert (units is None) == (setting == "none")
+
+
 def write_sales(*last_lines):
     lines = [f"shop {row},{a},{b}" for row, (a, b) in enumerate(NOISE)]
     Path("a.csv").write_text("\n".join(["shop,a,b", *lines, *last_lines, ""]))
@@ -182,6 +195,20 @@ def test_totals_are_refused_until_they_are_dropped_or_kept(lines):
 @pytest.mark.parametrize("lines", [["Total,0.5,0.1"], ["mean,0.1,0.9", "x,1,1", f"mean,{MEANS}"], ["large,900,900"]])
 def test_a_name_or_an_outlier_is_no_total(lines):
     assert len(opened(*write_sales(*lines)).train) == 300 + len(lines)
+
+
+@pytest.mark.parametrize("lines", [["{0},{1}", "1.5,1.5"], ["1.5,{1}"], [",{1}"]])
+def test_sums_without_a_word_may_stand_among_means(lines):
+    values = (np.abs(NOISE) + 1).round(2)
+    rows = [*(f"{a},{b}" for a, b in values), *(line.format(*values.sum(0).round(2)) for line in lines)]
+    Path("a.csv").write_text("\n".join(["a,b", *rows, ""]))
+    with pytest.raises(DataError, match=r"line 302 .* Set data\.totals=drop"):
+        opened("a.csv")
+    assert len(opened("a.csv", "data.totals=drop", "data.test_fraction=0").train) == 300
+
+
+def test_a_column_that_doubles_is_no_total():
+    assert len(opened(write("a.csv", a=2.0 ** np.arange(30), b=NOISE[:30, 1]), "data.test_fraction=0").train) == 30
 
 
 def test_totals_stay_in_a_stored_run_and_in_predictions_but_not_in_scores():
