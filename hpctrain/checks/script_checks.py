@@ -15,6 +15,7 @@ from hpctrain.run.loading.batch_source import BatchSource, IndexedSource
 from hpctrain.run.loading.dataset_kinds import is_stream, stated_length
 from hpctrain.run.loading.local_reader import LocalReader
 from hpctrain.run.loading.table import ArrayTable
+from hpctrain.run.saving.tracked_format import LOOP
 from hpctrain.run.script_loop import ScriptLoop
 from hpctrain.torch_support.loaded import from_torch
 from hpctrain.torch_support.reachable import reached_from
@@ -58,9 +59,12 @@ class ScriptChecks(LoopCheck):
             tracked = [*run.tracked.objects.values()]
             tracked += [part for thing in tracked if isinstance(thing, dict) for part in thing.values()]
             restored = {id(thing) for thing in tracked if not isinstance(thing, int | float | str | None)}
-            is_set_up = all(loop.begins_again for loop in self._loop.stack.call().around)
+            around = self._loop.stack.call().around
+            is_set_up = all(loop.begins_again for loop in around)
             if is_set_up and not (restored and restored & {*map(id, reached_from([_given(dataset)]))}):
-                check.add(dataset, options.get("sampler"))
+                check.add(
+                    dataset, options.get("sampler"), may_grow=bool(around and run.tracked.objects.keys() - {LOOP})
+                )
 
     def on_source(self, source: BatchSource) -> None:
         """See `LoopService`."""

@@ -145,6 +145,7 @@ def source_options(settings: Data, predicts: str) -> SourceOptions:
         totals=settings.totals,
         unwritten=settings.unwritten,
         is_unchecked=settings.is_unchecked,
+        takes_held_out=settings.test_split == "auto" and not settings.is_unchecked,
         legacy_files=settings.legacy_files,
         legacy_reading=settings.legacy_reading,
     )

@@ -19,8 +19,8 @@ from hpctrain.security.readers import common_readers, own_readers, readers_of
 
 
 def data_files(job: Job) -> list[str]:
-    """The files, folders and patterns that a job names as its data. A task of the user gets them as options."""
-    named = [job.data.path, job.data.test_path, *job.data.mix]
+    """The files, folders and patterns that a job names as its data or weights. A user's task gets them as options."""
+    named = [job.data.path, job.data.test_path, *job.data.mix, job.training.initial_weights]
     for value in job.task.options.values():
         for text in value if isinstance(value, list) else [value]:
             # An option such as "/" or "." is no data set, although a folder has that name.

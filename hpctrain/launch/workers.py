@@ -10,6 +10,7 @@ the worker receives them. It passes on only those that its parent has sent, or t
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -22,10 +23,12 @@ from types import ModuleType
 from typing import Any
 
 from hpctrain.base.import_hooks import after_import
+from hpctrain.base.text import system_text
 from hpctrain.launch.environment import detect_launcher
 from hpctrain.launch.worker_import import keep_from_starting_mpi
 from hpctrain.resilience.stop_request import SIGNALS, StopRequest
 
+_SECONDS_TO_END = 0.5  # after `terminate`
 _LOOK_SECONDS = 1.0  # between two looks of a worker at whether its parent is alive
 # A new Python gets the `sys.path` of its parent only later, and may not find this hpctrain without it.
 _FIRST_STATEMENTS = (
@@ -55,6 +58,7 @@ def begin_new_python() -> None:
 def _patch(util: ModuleType) -> None:
     process_class = util.process.BaseProcess
     start, bootstrap, start_python = process_class.start, process_class._bootstrap, util.spawnv_passfds
+    terminate = process_class.terminate
 
     @wraps(start)
     def start_protected(process: Any) -> None:
@@ -65,6 +69,15 @@ def _patch(util: ModuleType) -> None:
     def bootstrap_protected(process: Any, *args: Any, **kwargs: Any) -> Any:
         _filter_signals(process._parent_pid)
         return bootstrap(process, *args, **kwargs)
+
+    @wraps(terminate)
+    def terminate_surely(process: Any) -> None:
+        terminate(process)
+        # The worker's thread needs the interpreter's lock, which a regular expression may hold for ever.
+        if process.is_alive() and _dies_of_sigterm(process.pid):
+            process.join(_SECONDS_TO_END)
+            if process.is_alive():
+                process.kill()
 
     @wraps(start_python)
     def start_protected_python(path: Any, arguments: Sequence[Any], descriptors: Any) -> Any:
@@ -77,7 +90,14 @@ def _patch(util: ModuleType) -> None:
             return start_python(path, arguments, descriptors)
 
     process_class.start, process_class._bootstrap = start_protected, bootstrap_protected
+    process_class.terminate = terminate_surely
     vars(util)["spawnv_passfds"] = start_protected_python
+
+
+def _dies_of_sigterm(pid: int) -> bool:
+    """Whether the process neither handles nor ignores it."""
+    masks = re.findall(r"(?m)^Sig(?:Ign|Cgt):\s*(\w+)", system_text(Path(f"/proc/{pid}/status")))
+    return bool(masks) and not any(int(mask, 16) >> (signal.SIGTERM - 1) & 1 for mask in masks)
 
 
 def _filter_signals(parent: int) -> None:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial, wraps
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from hpctrain.base.import_hooks import after_import
+from hpctrain.base.signatures import signature_of
 from hpctrain.launch.rehearsal_orders import NO_RESULTS
 from hpctrain.launch.saved_files import looks_like_save
 from hpctrain.launch.write_journal import WriteJournal, journal_of_process
@@ -32,6 +34,12 @@ _WRITERS = (
     ("safetensors.torch", "serialize_file", "filename"),
     ("safetensors.numpy", "serialize_file", "filename"),
 )
+# The same for methods, with their classes. One without a `mode` always writes.
+_METHODS = (
+    ("h5py", "File", "__init__", "name"),
+    ("pandas", "DataFrame", "to_parquet", "path"),
+    ("pyarrow.parquet", "ParquetWriter", "__init__", "where"),
+)
 
 
 class WriteWatch:
@@ -48,6 +56,25 @@ class WriteWatch:
         sys.addaudithook(self._on_event)
         for module, function, parameter in _WRITERS:
             after_import(module, partial(self._wrap, function, parameter))
+        for module, *method in _METHODS:
+            after_import(module, partial(self._wrap_method, *method))
+
+    def _wrap_method(self, class_name: str, name: str, parameter: str, module: ModuleType) -> None:
+        kind = getattr(module, class_name)
+        original = getattr(kind, name)
+        signature = signature_of(original)
+
+        @wraps(original)
+        def write(*arguments: Any, **options: Any) -> Any:
+            with suppress(TypeError):  # the method itself reports wrong arguments
+                call = signature.bind(*arguments, **options)
+                call.apply_defaults()
+                target = call.arguments.get(parameter)
+                if isinstance(target, str | os.PathLike) and call.arguments.get("mode", "w") in ("w", "w-", "x"):
+                    self._before_write(target)
+            return original(*arguments, **options)
+
+        setattr(kind, name, write)
 
     def _wrap(self, function: str, parameter: str, module: ModuleType) -> None:
         original: Callable[..., Any] | None = getattr(module, function, None)

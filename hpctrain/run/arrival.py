@@ -29,6 +29,11 @@ from hpctrain.run.saving.set_up_edits import SetUpEdits
 from hpctrain.run_dir.code_record import checksum_of_program
 
 _BEGINNING = ("epochs", 0)
+_LOST_FOLD = (
+    "the script skips a fold that it had finished, but checkpoints could not keep the weights of that fold, so the "
+    "code after its loop gets those of a later fold. Record results and write files only under `if not "
+    "run.is_catching_up`, keep the results in a tracked list, and start the script again"
+)
 LOOP_OVER_ALL = "Let the script loop over all folds or rounds, in the same order: Run skips the finished ones itself"
 
 
@@ -56,7 +61,8 @@ class LoopArrival:
         self._run = run
         self._finished = FinishedLoops(run)
         self._last_loop = ""  # that this start has trained to its end
-        self._lost_folds: list[str] = []  # loops whose state is not kept, and whose model the script has replaced
+        self._folds: list[str] = []  # loops whose model the script has replaced
+        self._has_skipped_lost_fold = False
         self._is_rewound = False  # whether tracked objects have the state of a finished loop
         self.is_asked = False  # whether the script reads `run.is_catching_up`, and so knows of the later weights
         self._calls: Counter[str] = Counter()
@@ -75,8 +81,10 @@ class LoopArrival:
         state["optimizers"] = self._optimizers.recorded
         if self._round:
             state["round"] = self._round
-        if self._lost_folds and not self.is_asked:
-            state["lost_folds"] = self._lost_folds
+        if self._folds and not self.is_asked:
+            state["folds"] = self._folds
+        if self._finished.beginning[1]:
+            state["beginning"] = self._finished.beginning
         return state
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
@@ -86,7 +94,8 @@ class LoopArrival:
             self._edits.load_state_dict(state["edits"])
             self._optimizers.recorded = state.get("optimizers", {})
             self._round = state.get("round", {})
-            self._lost_folds = state.get("lost_folds", [])
+            self._folds = state.get("folds", [])
+            self._finished.beginning = state.get("beginning", ("", {}))
             self._first_phases = dict(self._round)
         elif self._position.loops_ahead is not None:
             self._target = _BEGINNING
@@ -124,8 +133,8 @@ class LoopArrival:
         may_differ = self._target is not None and (self._target[1] > 1 or (self._position.loops_ahead or 0) > 1)
         known = [name for name in objects if self.is_pending and self._tracked.objects.get(name) is objects[name]]
         may_differ = may_differ and not is_there
-        if self._last_loop and self._replaces_model(objects) and not self._finished.has(self._last_loop):
-            self._lost_folds = sorted({*self._lost_folds, self._last_loop})
+        if self._last_loop and self._replaces_model(objects):
+            self._folds = sorted({*self._folds, self._last_loop})
         self._optimizers.before_load(objects, is_resumed=self.is_pending)
         with self._changes.loading(known) as unchanged:
             self._tracked.add(objects, loads_known=self.is_pending, may_differ=may_differ, unchanged=unchanged)
@@ -158,6 +167,7 @@ class LoopArrival:
         self._end_set_up()
         if self._position.loops_ahead is None:
             self._load_at_beginning()
+            self._finished.begin(f"epochs {self._position.phase}")
         elif self._position.loops_ahead:
             self._skip(f"epochs {self._position.phase}")
 
@@ -208,6 +218,8 @@ class LoopArrival:
                 self._skip(loop)
                 self._passes.pending.offer_again()
                 self._position.restore_counts()
+        if not (is_skipped or self._position.is_inside):
+            self._finished.begin(loop)
         try:
             yield
             is_complete = True
@@ -223,17 +235,20 @@ class LoopArrival:
 
     def _skip(self, loop: str) -> None:
         """The code after this finished loop is about to run again. Raises InputError."""
-        if loop in self._lost_folds and self.is_same_program:
-            raise SettingsError(
-                "the script skips a fold that it had finished, but checkpoints could not keep the weights of that "
-                "fold, so the code after its loop would get those of a later fold. Record results and write files "
-                "only under `if not run.is_catching_up`, keep the results in a tracked list, and start the script again"
-            )
         with self._edits.keeping_new_values(is_quiet=True):
             names = self._finished.load(loop)
+        if names is None and self._ranks.once(lambda: loop in self._folds):
+            if self.is_same_program:
+                raise SettingsError(_LOST_FOLD)
+            self._has_skipped_lost_fold = True  # the edit may be the one that the refusal asks for
         self._changes.forget(names or ())
         self._is_rewound |= names is not None
         self._note_skipped(has_state=names is not None)
+
+    def _check_lost_fold(self) -> None:
+        if self._has_skipped_lost_fold and not self._ranks.once(lambda: self.is_asked):
+            raise SettingsError(_LOST_FOLD)
+        self._has_skipped_lost_fold = False
 
     def begin_pass(self, saved: SavedPass | None) -> None:
         """A loader is asked for its first batch. Any rank, unless the pass had steps."""
@@ -272,6 +287,7 @@ class LoopArrival:
 
     def end_without_step(self) -> None:
         """The script ends. Raises SettingsError for an ignored edit."""
+        self._check_lost_fold()
         if self._is_rewound:  # a snapshot may still be saved as a checkpoint
             self._load(may_differ=True)
         elif self._position.loops_ahead is None:  # else its optimizers may be those of an earlier loop
@@ -283,6 +299,7 @@ class LoopArrival:
 
     def end(self) -> None:
         """Training goes on, even if an edited script has not come by the landmark. Raises SettingsError."""
+        self._check_lost_fold()
         if self._is_rewound:
             raise SettingsError(
                 "the script makes a step after a finished loop, but has not come to the loop of its checkpoint: "

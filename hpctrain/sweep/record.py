@@ -18,7 +18,7 @@ from hpctrain.job.record import read_record
 from hpctrain.migrations.sweep import FORMAT, READ_FORMATS, migrated
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.status import RunStatus, read_status
-from hpctrain.sweep.values import PLACEHOLDER, Values, branched_checkpoint, changes_results
+from hpctrain.sweep.values import PLACEHOLDER, Values, branched_checkpoint, changes_results, recorded_settings
 
 if TYPE_CHECKING:
     from hpctrain.sweep.grid import Point
@@ -139,9 +139,7 @@ class SweepRecord:
         """The run of each point: a recorded one with its settings, or a new one. Raises InputError for another job."""
         swept = {name for point in points for name in point.swept} | {name for run in self.runs for name in run.swept}
         number = max((int(run.name.partition("-")[0]) for run in self.runs), default=0)
-        for earlier in self.runs:
-            if added := points[0].settings.keys() - earlier.settings.keys() - swept:
-                earlier.settings |= {name: points[0].settings[name] for name in added & self._guessed(earlier)}
+        self._accept_recorded({name: value for name, value in points[0].settings.items() if name not in swept})
         self.runs = [run for run in self.runs if self._belongs(run, points, swept)]
 
         def key(settings: Values) -> frozenset[object]:
@@ -161,10 +159,18 @@ class SweepRecord:
         self._check_no_origin_is_needed(runs, points, swept)
         return runs
 
-    def _guessed(self, run: SweepRun) -> set[str]:
-        with suppress(HpctrainError):  # it has not begun, or its own start will say what is damaged
-            return {*read_record(self.run_dir(run).job).guessed}
-        return set()
+    def _accept_recorded(self, settings: Values) -> None:
+        """A command may spell out what the runs have had all along, as after a change of a default."""
+        added = {name for name in settings for run in self.runs if name not in run.settings}
+        records = []
+        for run in self.runs if added else ():
+            with suppress(HpctrainError):  # it has not begun, or its own start will say what is damaged
+                record = read_record(self.run_dir(run).job)
+                records.append((recorded_settings(record), record.guessed))
+        for name in added if records else ():
+            if all(recorded.get(name) == settings[name] or name in guessed for recorded, guessed in records):
+                for run in self.runs:
+                    run.settings.setdefault(name, settings[name])
 
     def _check_no_origin_is_needed(self, runs: Sequence[SweepRun], points: Sequence[Point], swept: set[str]) -> None:
         """Branches go on without their checkpoint once it is removed, but a further run would start from nothing."""

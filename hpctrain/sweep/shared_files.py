@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Mapping
 from contextlib import suppress
@@ -33,7 +34,7 @@ def check_shared_files(folder: Path) -> None:
 
     def has_replaced(name: str, entry: JournalEntry) -> bool:
         if entry.copy and entry.copy.original.is_file() and entry.copy.original.stat().st_size:
-            return not starts_with(entry.path, entry.copy.original)
+            return not (starts_with(entry.path, entry.copy.original) or _extends_json(entry.path, entry.copy.original))
         # The runs opened the file at the same moment. That is harmless for what they prepare before their first step.
         set_up = set_ups[name]
         is_result = set_up is not None and str(entry.path) not in set_up and "cache" not in entry.path.parent.name
@@ -52,6 +53,18 @@ def check_shared_files(folder: Path) -> None:
         if entry.copy:
             with suppress(OSError):
                 entry.copy.original.unlink()
+
+
+def _extends_json(path: Path, original: Path) -> bool:
+    """Whether a run has added its result to the list or the table of the earlier runs."""
+    with suppress(OSError, ValueError):
+        if path.suffix == ".json":
+            match json.loads(path.read_bytes()), json.loads(original.read_bytes()):
+                case dict(now), dict(before):
+                    return before.items() <= now.items()
+                case list(now), list(before):
+                    return all(entry in now for entry in before)
+    return False
 
 
 def _message(shared: Mapping[Path, Mapping[str, JournalEntry]]) -> str:

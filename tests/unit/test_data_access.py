@@ -80,6 +80,7 @@ def test_the_mask_of_an_acl_is_no_right_of_the_group(named, expected):
         "data.path=data/ward.csv",
         "data.test_path=data/ward.csv",
         'data.mix={"data/ward.csv" = 1}',
+        "training.initial_weights=data",
         "task.options.root=data",
         'task.options.files=["data/ward.csv"]',
     ],

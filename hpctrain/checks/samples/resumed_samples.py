@@ -54,6 +54,7 @@ class ResumedSamples(Service):
             self._note_not_compared("a newer version of hpctrain has written the checkpoint")
         # An unchanged script may give each rank a data set with only its part.
         self._may_differ_in_length = run.is_adopted and state.get("world_size") != run.world.size
+        self._may_have_grown = False
         self._training = ""
         self._saved: list[_Data] = []
         self._unmatched: dict[int, Callable[[], _Data]] = {}  # by their places among the present digests
@@ -69,8 +70,13 @@ class ResumedSamples(Service):
         """Return whether this start or an earlier one has added data sets to a training."""
         return str(training) in self._trainings
 
-    def add(self, dataset: Any, sampler: Any = None, training: int = 0, *, with_content: bool = True) -> None:
-        """Before the first step of a training. Without content, only the length and the indices count."""
+    def add(
+        self, dataset: Any, sampler: Any = None, training: int = 0, *, with_content: bool = True, may_grow: bool = False
+    ) -> None:
+        """Before the first step of a training. Without content, only the length and the indices count.
+
+        `may_grow`: restored objects may decide its length, as in active learning. Another length is then no refusal.
+        """
         if self._run.world.rank or self._run.settings.privacy.is_on:
             return
         if isinstance(dataset, from_torch("utils.data.IterableDataset")):
@@ -93,13 +99,17 @@ class ResumedSamples(Service):
         present.append(digest)
         if self._saved and all(map(digest.difference, self._saved[place : place + 1])):
             self._unmatched[place] = take
+            self._may_have_grown |= may_grow and all(
+                digest.digest.length != saved.digest.length for saved in self._saved
+            )
 
     def _note_not_compared(self, cause: str) -> None:
         self._run.note(named_note("samples-not-compared", f"a resume cannot notice other samples, since {cause}"))
 
     def confirm_resume(self) -> None:
         """See `Service`."""
-        may_refuse = self._run.loaded.job.data.changed == "refuse" and not self._may_differ_in_length
+        may_differ = self._may_differ_in_length or self._may_have_grown
+        may_refuse = self._run.loaded.job.data.changed == "refuse" and not may_differ
         self._run.world.rank_group.once(lambda: self._conclude(may_refuse=may_refuse))
 
     def _conclude(self, *, may_refuse: bool = False) -> None:

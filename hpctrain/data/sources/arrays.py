@@ -291,7 +291,7 @@ def choose_arrays(
         ignore=tuple(name_for(role, name, places) for name in options.ignore),
         split_column=name_for(role, options.split_column, places),
     )
-    if options.trained_shape and asked.features and not options.is_unchecked:
+    if options.trained_shape and asked.features and options.takes_held_out:
         features, target = held_out_arrays(asked.features, asked.target, places) or (asked.features, asked.target)
         asked = replace(asked, features=features, target=target)
     other: Role = "test" if role == "train" else "train"

@@ -61,6 +61,7 @@ class SourceOptions:
         trained_columns, trained_target: the names in the training data, for a CSV without a header.
         empty_rows: those of a CSV that are samples; "inner": those above the last row with a value.
         totals, unwritten, legacy_files, legacy_netcdf, legacy_reading, is_unchecked: see `Data`.
+        takes_held_out: whether new data for a trained model are `x_test`, in a file that has it beside `x`.
         catalog: of these files; `kinds.open_source` sets it.
     """
 
@@ -94,6 +95,7 @@ class SourceOptions:
     totals: Literal["refuse", "drop", "keep"] = "keep"
     unwritten: Literal["refuse", "accept"] = "refuse"
     is_unchecked: bool = False
+    takes_held_out: bool = True
     legacy_files: bool | Literal["listing"] = False
     legacy_netcdf: bool = False
     legacy_reading: bool = False

@@ -5,6 +5,10 @@ checkpoint, that code would score fold 1 with the model of fold 3, which has lea
 
 Rank 0 holds the states in host memory. Checkpoints get a state only once a later loop has made a step, so those of a
 script with one loop have none.
+
+A list, dict or set that a loop has not changed is left out. It collects the results of all loops, such as the finished
+folds or the best score, and an earlier state would let the script repeat its writes. For that reason, too, either all
+loops are kept or none: a replay that breaks off would leave the file of an early round in place of a later one.
 """
 
 from __future__ import annotations
@@ -22,12 +26,13 @@ from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.optimizer_edits import is_scheduler
 from hpctrain.run.saving.state_tree import decode, encode
 from hpctrain.run.saving.stateful import stateful
-from hpctrain.run.saving.tracked_format import LOOP
+from hpctrain.run.saving.tracked_format import LOOP, digest_of
 from hpctrain.run.saving.tracked_model import TrackedModel
 
 MOST_BYTES = 2**30  # of all states, which each checkpoint holds
 MOST_LOOPS = 64
 _BYTES_OF_WEIGHT = 4
+_GIVEN_UP = "given up"  # stands in place of all loops
 
 
 class FinishedLoops:
@@ -38,6 +43,20 @@ class FinishedLoops:
         self._tracked = run.tracked
         self._ranks = run.world.rank_group
         self._ended: dict[str, Any] = {}  # the states of the loops that have ended since the last step
+        self.beginning: tuple[str, dict[str, str]] = "", {}  # the last loop, with the digests of the containers then
+
+    def begin(self, loop: str) -> None:
+        """A loop begins, or goes on after its checkpoint, which has then restored `beginning`. Any rank."""
+        if self.beginning[0] != loop and not (self._ranks.rank or self._has_given_up):
+            self.beginning = loop, self._digests()
+
+    def _digests(self) -> dict[str, str]:
+        digests = {}
+        for name, thing in self._others().items():
+            if isinstance(thing, list | dict | set):
+                with suppress(Exception):  # the next save reports what cannot be saved
+                    digests[name] = digest_of(encode(stateful(name, thing).get(), name)).hex()
+        return digests
 
     def keep(self, loop: str, *, may_gather: bool) -> None:
         """A loop has ended. Unless it `may_gather` the parts of a model, this does not communicate.
@@ -60,8 +79,11 @@ class FinishedLoops:
         # The next save reports what cannot be saved. An exception that has ended the loop must stay the one shown.
         with suppress(Exception):
             states = {name: stateful(name, thing).get() for name, thing in self._others().items()}
-            if self._ranks.rank:
+            if self._ranks.rank or not self._has_room(0):
                 return
+            for name, digest in self._digests().items():
+                if self.beginning[1].get(name) == digest:
+                    del states[name]
             for name, model in models.items():
                 states[name] = _local_weights(model.module) if are_local else weights[name]
                 states[name].pop("_metadata", None)  # as in `TrackedModel`
@@ -71,14 +93,15 @@ class FinishedLoops:
 
     def after_step(self) -> None:
         """Later checkpoints need the states of the loops that have ended."""
-        if self._ended:
-            kept = {loop: states for loop, states in self._ended.items() if states is not None}
-            self._tracked.finished_loops = {**(self._tracked.finished_loops or {}), **kept}
-            self._ended = {}
-
-    def has(self, loop: str) -> bool:
-        """Return whether the state of a loop is kept. Rank 0 knows."""
-        return self._ended.get(loop) is not None or loop in (self._tracked.finished_loops or {})
+        if not self._ended:
+            return
+        if self._ranks.rank:
+            self._tracked.finished_loops = {}
+        elif any(states is None for states in self._ended.values()):
+            self._tracked.finished_loops = {_GIVEN_UP: {}}
+        else:
+            self._tracked.finished_loops = {**(self._tracked.finished_loops or {}), **self._ended}
+        self._ended = {}
 
     def load(self, loop: str) -> list[str] | None:
         """Give the tracked objects their states at the end of a loop. Returns their names; None if it is not kept."""
@@ -101,9 +124,13 @@ class FinishedLoops:
             if not (name == LOOP or name in tracked.model_names or tracked.optimizers_of(name) or is_scheduler(thing))
         }
 
+    @property
+    def _has_given_up(self) -> bool:
+        return _GIVEN_UP in (self._tracked.finished_loops or {})
+
     def _has_room(self, more_bytes: int) -> bool:
         kept = {**(self._tracked.finished_loops or {}), **self._ended}
-        if len(kept) > MOST_LOOPS:
+        if len(kept) > MOST_LOOPS or self._has_given_up:
             return False
         return sum(map(num_bytes, encode(kept, "finished loops").values())) + more_bytes <= MOST_BYTES
 

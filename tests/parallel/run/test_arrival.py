@@ -237,6 +237,63 @@ def test_folds_that_are_too_large_to_keep_need_a_script_that_knows(folder, monke
     assert stopped_early(folder, "torch", asks=True) == [66]
 
 
+def test_other_arguments_do_not_excuse_a_lost_fold(folder, monkeypatch):
+    monkeypatch.setattr("hpctrain.run.saving.finished_loops.MOST_BYTES", 8)
+    stopped_early(folder, "torch", stop=7)
+    monkeypatch.setattr("sys.argv", ["script.py", "--resume"])
+    with pytest.raises(hpctrain.SettingsError, match="could not keep the weights of that fold"):
+        stopped_early(folder, "torch")
+
+
+def rounds_with_records(folder, writes, stop=0):
+    """The script writes once after each round, and whenever a round is the best so far, inside or after its loop."""
+    weights, done, best, of_round = np.zeros(1), [], {"score": 0.0}, {"steps": 0}
+    with suppress(SystemExit), hpctrain.Run("test", *QUIET, dir=folder) as run:
+        run.track(weights=weights, done=done, best=best, of_round=of_round)
+        for number in range(5):
+            of_round["steps"] = 0
+            for _ in run.steps(2 * (number + 1)):
+                weights += 1
+                of_round["steps"] += 1
+                if run.num_steps + 1 == stop:
+                    signal.raise_signal(signal.SIGUSR1)
+                run.step()
+            writes["steps"][number] = of_round["steps"]
+            if number not in done:
+                done.append(number)
+                writes["rounds"].append(number)
+            if weights[0] > best["score"]:
+                best["score"] = writes["best"] = float(weights[0])
+
+
+@pytest.mark.parametrize("most_loops", [64, 2])
+def test_records_of_all_rounds_keep_a_resume_from_writing_again(folder, monkeypatch, most_loops):
+    monkeypatch.setattr("hpctrain.run.saving.finished_loops.MOST_LOOPS", most_loops)
+    writes = {"rounds": [], "steps": {}}
+    for stop in (3, 7, 9, 0):
+        rounds_with_records(folder, writes, stop)
+    assert (writes["rounds"], writes["best"]) == ([0, 1, 2, 3, 4], 10)
+    if most_loops > 5:
+        assert writes["steps"] == dict.fromkeys(range(5), 2)
+
+
+def test_a_training_set_may_grow_from_round_to_round(folder):
+    for stop in (5, 0):
+        chosen = [*range(4)]
+        with suppress(SystemExit), hpctrain.Run("test", *QUIET, dir=folder) as run:
+            run.track(chosen=chosen)
+            for _ in range(3):
+                loader = run.loader({"x": np.arange(20.0)[chosen]}, 2)
+                for _ in run.epochs(1):
+                    for _ in loader:
+                        if run.num_steps + 1 == stop:
+                            signal.raise_signal(signal.SIGUSR1)
+                        run.step()
+                if not run.is_catching_up:
+                    chosen += [len(chosen), len(chosen) + 1]
+    assert (run.num_steps, len(chosen)) == (2 + 3 + 4, 10)
+
+
 def test_the_checkpoints_of_a_single_loop_hold_its_weights_once(folder):
     until_complete(folder, warm_up, "epochs")
     assert "loops.finished" not in max(folder.glob("checkpoints/step-*/state.json")).read_text()

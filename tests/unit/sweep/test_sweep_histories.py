@@ -55,6 +55,16 @@ def test_only_runs_that_have_guessed_their_encoding_match_any(commands, version,
     assert commands.sweep(*RATES, "data.encoding=cp1252").code == code
 
 
+def test_a_command_may_spell_out_what_the_runs_have_had(commands):
+    commands.sweep(*RATES, "data.normalize_targets=none")
+    content = json.loads(Path("s/sweep.json").read_text())
+    for run in content["runs"]:
+        del run["settings"]["data.normalize_targets"]  # it was the default then
+    Path("s/sweep.json").write_text(json.dumps(content))
+    assert commands.sweep(*RATES, "data.normalize_targets=none").code == 0
+    assert len(json.loads(Path("s/sweep.json").read_text())["runs"]) == len(content["runs"])
+
+
 def begin_as_0_6(commands, *words, **settings):
     """Its files have format 1, and its sweep.json has these further settings."""
     commands.sweep(*words)

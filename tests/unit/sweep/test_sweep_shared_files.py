@@ -1,13 +1,16 @@
 """Which files count as written by several runs of a sweep."""
 
 import os
+import subprocess
+import sys
 import time
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from hpctrain.errors import HpctrainError
-from hpctrain.launch.write_journal import WriteJournal
+from hpctrain.launch.write_journal import WriteJournal, journal_options
 from hpctrain.sweep.shared_files import check_shared_files
 
 
@@ -58,3 +61,24 @@ def test_logs_downloads_equal_files_and_those_of_one_run_pass(write):
     for _ in range(2):
         check_shared_files(Path("journals"))
     assert not [*Path("journals").rglob("original")]
+
+
+@pytest.mark.parametrize(("second", "is_lost"), [('{"a": 1, "b": 2}', False), ('{"a": 2, "b": 2}', True)])
+def test_a_run_may_add_its_result_to_a_json_file(write, second, is_lost):
+    write("001", "all.json", '{"a": 1}')
+    write("002", "all.json", second)
+    with pytest.raises(HpctrainError) if is_lost else nullcontext():
+        check_shared_files(Path("journals"))
+
+
+def test_the_journal_has_the_files_of_hdf5_and_parquet(tmp_path):
+    program = """import hpctrain, h5py, pandas
+for mode in ("w", "r"):
+    h5py.File("model.h5", mode).close()
+pandas.DataFrame({"loss": [1.0]}).to_parquet("scores.parquet")
+h5py.File("data.h5").close()
+"""
+    pytest.importorskip("h5py").File(tmp_path / "data.h5", "w").close()
+    folder = tmp_path / "sweep" / "journals" / "001"
+    subprocess.run([sys.executable, *journal_options(folder), "-c", program], cwd=tmp_path, check=True)
+    assert [entry.path.name for entry in WriteJournal(folder).entries()] == ["model.h5", "scores.parquet"]
