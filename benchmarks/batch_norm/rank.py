@@ -56,11 +56,15 @@ class Images(hpctrain.Task, hpctrain.Callback):
     def datasets(self) -> Any:
         """Only for training."""
         images, labels = torch.randn(self.num_samples, 3, 32, 32), torch.randint(10, (self.num_samples,))
-        return torch.utils.data.TensorDataset(images, labels)
+        return torch.utils.data.TensorDataset(images, labels), None
 
     def model(self) -> Any:
         """A new one for each job."""
         return self.build()
+
+    def loss(self, outputs: Any, batch: Any) -> torch.Tensor:
+        """One value for each sample."""
+        return nn.functional.cross_entropy(outputs, batch[1], reduction="none")
 
     def callbacks(self) -> list[hpctrain.Callback]:
         """The task times its own steps."""

@@ -4,7 +4,7 @@ format    version of this layout: see `migrations/job.py`
 origin    working_directory  that relative paths start from
           parallel           with parallel.strategy=auto, the settings of that section before the choice
           words              free options as they were on the command line: see `option_words.py`
-          job_file           its name, and the settings that it gave and no override replaced
+          job_file           its relative path, and the settings that it gave and no override replaced
           script             with `hpctrain.Run`, its file and arguments; the sections are then only those of a run
           seal               of an encrypted run: see `security/record_seal.py`
 run, data, ...               every setting, by section
@@ -30,7 +30,7 @@ from hpctrain.security.access import Access
 
 
 class FileSettings(NamedTuple):
-    """The name of a job file, and the settings by "section.key" whose values came from it."""
+    """The relative path of a job file, and the settings by "section.key" whose values came from it."""
 
     name: str = ""
     settings: Sequence[str] = ()

@@ -56,8 +56,8 @@ class WriteWatch:
         sys.addaudithook(self._on_event)
         for module, function, parameter in _WRITERS:
             after_import(module, partial(self._wrap, function, parameter))
-        for module, *method in _METHODS:
-            after_import(module, partial(self._wrap_method, *method))
+        for module, class_name, method, parameter in _METHODS:
+            after_import(module, partial(self._wrap_method, class_name, method, parameter))
 
     def _wrap_method(self, class_name: str, name: str, parameter: str, module: ModuleType) -> None:
         kind = getattr(module, class_name)

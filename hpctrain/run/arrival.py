@@ -77,7 +77,7 @@ class LoopArrival:
     def state_dict(self) -> dict[str, Any]:
         is_in_pass = any(saved.loads == "all" for saved in self._passes.saved())
         landmark = ("pass", self._calls["track"]) if is_in_pass else self._landmark
-        state = {"landmark": self._target or landmark, "edits": self._edits.state_dict()}
+        state: dict[str, Any] = {"landmark": self._target or landmark, "edits": self._edits.state_dict()}
         state["optimizers"] = self._optimizers.recorded
         if self._round:
             state["round"] = self._round
@@ -280,17 +280,17 @@ class LoopArrival:
     def end_step(self) -> None:
         """What has changed since the set-up is the work of training. Raises SettingsError for an ignored edit."""
         self._optimizers.after_step()
-        self._finished.after_step()
+        self._finished.after_step(only_weights=self.is_asked)
         self._last_loop = ""
         self._changes.end()
         self._edits.end()
 
-    def end_without_step(self) -> None:
-        """The script ends. Raises SettingsError for an ignored edit."""
+    def end_without_step(self, *, only_loads: bool) -> None:
+        """The script ends. Raises SettingsError for an ignored edit, unless it has asked for no training."""
         self._check_lost_fold()
         if self._is_rewound:  # a snapshot may still be saved as a checkpoint
             self._load(may_differ=True)
-        elif self._position.loops_ahead is None:  # else its optimizers may be those of an earlier loop
+        elif self._position.loops_ahead is None and not only_loads:  # else its optimizers may be of an earlier loop
             self._optimizers.without_step()
 
     @property

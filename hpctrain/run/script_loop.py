@@ -469,7 +469,8 @@ class ScriptLoop:
         self.run.tracked.check_loaded()
         if not self._has_stepped:
             self.run.confirm_resume()
-            self.arrival.end_without_step()
+            has_no_epochs = bool(self.position.phase) and not (self._num_epochs or self._total_steps)
+            self.arrival.end_without_step(only_loads=has_no_epochs)
         self._places.flaw, self._has_ended = "", True
         self.passes.has_stepped = False  # so no pass leads to this place
         if self._has_stepped or self.run.saver.is_from_snapshot:

@@ -27,11 +27,13 @@ class BatchNormChoice:
         is_shared: those of all replicas.
         header: the choice in words; empty if the number of ranks does not matter.
         obstacle: why they cannot use those of all replicas, although they should; else empty.
+        refusal: why the job must not train with these layers in training mode; else empty.
     """
 
     is_shared: bool = False
     header: str = ""
     obstacle: str = ""
+    refusal: str = ""
 
 
 def holds_ranges(job: Job) -> bool:
@@ -39,10 +41,13 @@ def holds_ranges(job: Job) -> bool:
     return job.data.order == "chunks" or job.data.partition == "range"
 
 
-def choose_batch_norm(job: Job, num_replicas: int, obstacle_of_model: str, *, is_frozen: bool) -> BatchNormChoice:
-    """For a model with BatchNorm. Raises SettingsError if a result would depend much on the number of ranks.
+def choose_batch_norm(
+    job: Job, num_replicas: int, obstacle_of_model: str, *, is_frozen: bool, has_single: bool
+) -> BatchNormChoice:
+    """For a model with BatchNorm. Raises SettingsError if the setting is true, and cannot be followed.
 
-    `is_frozen`: no layer is in training mode yet.
+    `is_frozen`: no layer is in training mode yet. `has_single`: the last batch of an epoch would give a layer only one
+    value for each channel.
     """
     training, parallel, setting = job.training, job.parallel, job.model.sync_batch_norm
     # Stages, private steps and reproducible steps refuse the layers that would differ, with messages of their own.
@@ -51,7 +56,8 @@ def choose_batch_norm(job: Job, num_replicas: int, obstacle_of_model: str, *, is
     per_pass = (training.batch_per_rank or training.batch_size / num_replicas) / training.accumulate
     samples = count(max(round(per_pass), 1), "sample")
     local = "" if is_frozen else f"each rank uses its own samples, {samples} at a time"
-    if setting is False or (setting == "auto" and per_pass >= _ENOUGH_SAMPLES and not holds_ranges(job)):
+    has_enough = per_pass >= _ENOUGH_SAMPLES and not (has_single or holds_ranges(job))
+    if setting is False or (setting == "auto" and has_enough):
         return BatchNormChoice(header=local)
 
     obstacle = obstacle_of_model
@@ -67,13 +73,14 @@ def choose_batch_norm(job: Job, num_replicas: int, obstacle_of_model: str, *, is
         return BatchNormChoice()
     if setting is True:
         raise SettingsError(f"model.sync_batch_norm=true is not possible, because {obstacle}: change one of them")
+    refusal = ""
     if per_pass < _FEWEST_SAMPLES:
-        raise SettingsError(
+        refusal = (
             f"on {num_replicas:,} replicas, BatchNorm would see only {samples} at a time, and learn badly. It cannot "
             f"use the samples of other ranks, because {obstacle}. Change that, or give each pass at least "
             f"{_FEWEST_SAMPLES} samples, with a larger batch or fewer ranks. {_ACCEPT}"
         )
-    return BatchNormChoice(header=local, obstacle=obstacle)
+    return BatchNormChoice(header=local, obstacle=obstacle, refusal=refusal)
 
 
 def refuse_sorted_parts(loader: Loader, num_classes: int, replicas: Group, obstacle: str) -> None:

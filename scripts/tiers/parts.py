@@ -84,7 +84,8 @@ def core_parts() -> Parts:
 
 def story_parts() -> Parts:
     """`make test-stories`: what CI runs after `make test`."""
-    manual = f"{UNIT} {QUICK} tests/unit/test_docs*.py"
+    of_manual = sorted(f"unit/{path.name}" for path in TESTS.glob("unit/test_docs*.py"))
+    manual = f"{UNIT} {QUICK} {_paths(of_manual)}"
     system = f"{SYSTEM} {SELECTION} --quick-and-stories {_system_paths([*STORED_RUNS, *first_stories()])}"
     return {"manual": [Command(manual, most_launches=20)], "stories": [Command(system, most_launches=125)]}
 

@@ -93,7 +93,6 @@ def test_other_architectures_need_less_in_16_bits(plan, model_type, kind):
     ("config", "words", "message"),
     [
         (None, "", "has no config.json"),
-        ('{"pretrained_cfg": {}}', "", "is a model of timm"),
         ("{", "", "cannot be loaded"),
         (LLAMA, "data.max_tokens=9000", "takes at most 8,192"),
         (LLAMA, "--gpu-memory 40MB", "40MB is not an integer"),

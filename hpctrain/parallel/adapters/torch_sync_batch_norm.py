@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
@@ -82,7 +82,7 @@ def share_statistics(layers: Iterable[BatchNormBase]) -> None:
     They keep their classes, so that code which looks for a BatchNorm2d still finds it, and the model can be pickled.
     """
     for layer in layers:
-        layer.forward = partial(_shared_forward, layer)  # type: ignore[method-assign]
+        layer.forward = _SharedForward(layer)  # type: ignore[method-assign]
 
 
 def is_synced(layer: torch.nn.Module) -> bool:
@@ -91,7 +91,7 @@ def is_synced(layer: torch.nn.Module) -> bool:
 
 
 def _is_shared(layer: torch.nn.Module) -> bool:
-    return getattr(vars(layer).get("forward"), "func", None) is _shared_forward
+    return isinstance(vars(layer).get("forward"), _SharedForward)
 
 
 def meetings_of(model: torch.nn.Module) -> LayerMeetings | None:
@@ -181,9 +181,19 @@ class SyncBatchNorm(torch.nn.SyncBatchNorm):
         return super().forward(input) if result is None else result
 
 
-def _shared_forward(layer: BatchNormBase, input: torch.Tensor) -> torch.Tensor:
-    result = _with_all_samples(layer, input) if layer.training else None
-    return BatchNormBase.forward(layer, input) if result is None else result
+class _SharedForward:
+    """Stands in place of the `forward` of a plain layer."""
+
+    def __init__(self, layer: BatchNormBase) -> None:
+        self._layer = layer
+
+    def __call__(self, input: torch.Tensor) -> torch.Tensor:
+        result = _with_all_samples(self._layer, input) if self._layer.training else None
+        return BatchNormBase.forward(self._layer, input) if result is None else result
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy or a pickle of the layer gets the method of its class, and so does not need hpctrain."""
+        return getattr, (self._layer, "forward")
 
 
 @eager

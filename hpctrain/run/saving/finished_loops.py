@@ -6,9 +6,9 @@ checkpoint, that code would score fold 1 with the model of fold 3, which has lea
 Rank 0 holds the states in host memory. Checkpoints get a state only once a later loop has made a step, so those of a
 script with one loop have none.
 
-A list, dict or set that a loop has not changed is left out. It collects the results of all loops, such as the finished
-folds or the best score, and an earlier state would let the script repeat its writes. For that reason, too, either all
-loops are kept or none: a replay that breaks off would leave the file of an early round in place of a later one.
+An object that a loop has not changed is left out, unless it is a model. It collects the results of all loops, such as
+the finished folds or the best score, and an earlier state would let the script repeat its writes. For that reason, too,
+either all loops are kept or none: a replay that breaks off would leave the file of an early round in place of a later.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.base.user_objects import is_array
 from hpctrain.checkpoint.tensor_file import num_bytes
 from hpctrain.parallel.loop_state.state_dict import load_state_dict, state_dict
 from hpctrain.parallel.memory import is_torch
@@ -43,7 +44,7 @@ class FinishedLoops:
         self._tracked = run.tracked
         self._ranks = run.world.rank_group
         self._ended: dict[str, Any] = {}  # the states of the loops that have ended since the last step
-        self.beginning: tuple[str, dict[str, str]] = "", {}  # the last loop, with the digests of the containers then
+        self.beginning: tuple[str, dict[str, str]] = "", {}  # the last loop, with the digests at its start
 
     def begin(self, loop: str) -> None:
         """A loop begins, or goes on after its checkpoint, which has then restored `beginning`. Any rank."""
@@ -53,7 +54,7 @@ class FinishedLoops:
     def _digests(self) -> dict[str, str]:
         digests = {}
         for name, thing in self._others().items():
-            if isinstance(thing, list | dict | set):
+            if not hasattr(thing, "named_parameters"):
                 with suppress(Exception):  # the next save reports what cannot be saved
                     digests[name] = digest_of(encode(stateful(name, thing).get(), name)).hex()
         return digests
@@ -91,10 +92,19 @@ class FinishedLoops:
             if self._has_room(sum(map(num_bytes, arrays.values()))):
                 self._ended[loop] = decode(lambda name: np.array(arrays[name][...], order="C"), on_host=True)
 
-    def after_step(self) -> None:
-        """Later checkpoints need the states of the loops that have ended."""
+    def after_step(self, *, only_weights: bool) -> None:
+        """Later checkpoints need the states of the loops that have ended.
+
+        `only_weights`: a resumed script leaves out its own updates between the loops, so these must not be undone.
+        """
         if not self._ended:
             return
+        if only_weights:
+            others = self._others().items()
+            records = {name for name, thing in others if not (hasattr(thing, "named_parameters") or is_array(thing))}
+            for states in filter(None, self._ended.values()):
+                for name in records & states.keys():
+                    del states[name]
         if self._ranks.rank:
             self._tracked.finished_loops = {}
         elif any(states is None for states in self._ended.values()):

@@ -146,7 +146,10 @@ def _edited(given: _Options, earlier: _Options) -> list[str]:
 
 def _remedy(optimizer: Any, options: Collection[str]) -> str:
     if is_scheduler(optimizer):
-        return "set the new ones, and what it derives from them, as its attributes at the top of the inner loop"
+        return (
+            "set the new ones, and what it derives from them, as its attributes at the top of the inner loop, and set "
+            'the "lr" of the param_groups if the schedule has brought it to 0'
+        )
     if "lr" in options and any("initial_lr" in group for group in getattr(optimizer, "param_groups", ())):
         return (  # not in the set-up, after which the schedulers in a SequentialLR are loaded again
             "set the new ones in its param_groups at the top of the inner loop (a scheduler returns to its own rate, "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os.path
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -82,7 +83,7 @@ def load_command(
 
 def _deleted_lines(file: Path | None, source: JobSource, record: JobRecord | None) -> set[str]:
     """The settings that this job file gave to the run, and no longer has. Another file may only add to the record."""
-    if file is None or record is None or record.job_file.name != file.name:
+    if file is None or record is None or record.job_file.name != os.path.relpath(file):
         return set()
     return {*record.job_file.settings} - source.given
 
@@ -90,7 +91,7 @@ def _deleted_lines(file: Path | None, source: JobSource, record: JobRecord | Non
 def _file_settings(file: Path | None, source: JobSource, record: JobRecord | None) -> FileSettings:
     settings: Sequence[str]
     if file:
-        name, settings = file.name, [setting for setting in source.given if setting.count(".") == 1]
+        name, settings = os.path.relpath(file), [setting for setting in source.given if setting.count(".") == 1]
     else:
         name, settings = record.job_file if record else FileSettings()
     return FileSettings(name, sorted({*settings} - source.overridden))

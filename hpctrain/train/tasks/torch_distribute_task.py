@@ -100,8 +100,8 @@ def distribute_task(
     check_lr_factors(job.optimizer.lr_factors, module, ranks)
     accumulate = num_accumulated(job.training, run.world.size, len(samples))
     training = job.training.model_copy(update={"accumulate": accumulate})
-    may_thaw = overrides(task, "callbacks")
-    batch_norm, shared_norms = ranks.each(lambda: batch_norm_of(module, job, mesh.axes["data"], may_thaw=may_thaw))
+    choose = partial(batch_norm_of, module, job, mesh.axes["data"], len(samples), may_thaw=overrides(task, "callbacks"))
+    batch_norm, shared_norms = ranks.each(choose)
     share_statistics(shared_norms)
     synchronizer = distribute_with(
         module,

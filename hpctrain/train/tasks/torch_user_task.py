@@ -40,6 +40,7 @@ from hpctrain.train.tasks.find_task import check_methods, create_task, saved_of_
 from hpctrain.train.tasks.kinds import task_class
 from hpctrain.train.tasks.token_batches import TokenBatches
 from hpctrain.train.tasks.torch_batch_copy import copied
+from hpctrain.train.tasks.torch_batch_norm import FewSamplesCheck
 from hpctrain.train.tasks.torch_distribute_task import distribute_task
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_engine import TaskEngine
@@ -198,6 +199,8 @@ class UserTask:
                 run.note(note)
         scheduler = None if is_trial else ranks.each(lambda: task.schedule(optimizer, total_steps))
         callbacks = [] if is_trial else ranks.each(lambda: _callbacks_of(task))
+        if model.batch_norm.refusal and not is_trial:
+            callbacks.append(FewSamplesCheck(model.batch_norm.refusal))
         if scheduler is not None:
             callbacks.insert(0, ranks.each(lambda: SchedulerSteps(one_or_more(scheduler), optimizer, total_steps, run)))
         elif not is_trial and not groups_with_rate(optimizer) and job.schedule != type(job.schedule)():

@@ -277,6 +277,24 @@ def test_records_of_all_rounds_keep_a_resume_from_writing_again(folder, monkeypa
         assert writes["steps"] == dict.fromkeys(range(5), 2)
 
 
+def test_an_update_that_a_resume_leaves_out_is_not_undone(folder):
+    for stop in (5, 0):
+        weights, state = np.zeros(1), {"rate": 1.0, "steps": 0}
+        with suppress(SystemExit), hpctrain.Run("test", *QUIET, dir=folder) as run:
+            run.track(weights=weights, state=state)
+            for number in range(3):
+                rate = state["rate"]
+                for _ in run.steps(2 * (number + 1)):
+                    weights += rate
+                    state["steps"] += 1
+                    if run.num_steps + 1 == stop:
+                        signal.raise_signal(signal.SIGUSR1)
+                    run.step()
+                if not run.is_catching_up:
+                    state["rate"] /= 2
+    assert weights[0] == 2 + 1 + 0.5
+
+
 def test_a_training_set_may_grow_from_round_to_round(folder):
     for stop in (5, 0):
         chosen = [*range(4)]

@@ -10,9 +10,11 @@ import numpy as np
 import pytest
 import torch
 from support.saved_state import SavedState
+from support.trainers import trainer_of
 from test_trainer import make, run
 from torch import nn
 
+import hpctrain
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.train.summary import run_info
 
@@ -185,6 +187,48 @@ def test_layers_keep_their_classes_and_one_rank_can_call_the_model(world, reposi
         expected = nn.functional.batch_norm(inputs, None, None, training=True)
         for layer in (model[4], copy.deepcopy(model[4]), pickle.loads(pickle.dumps(model[4]))):
             torch.testing.assert_close(layer(inputs), expected)
+        assert b"hpctrain" not in pickle.dumps(copy.deepcopy(model[4]).forward)
+
+
+class Freezing(hpctrain.Task, hpctrain.Callback):
+    def __init__(self, freezes: bool = False, num_samples: int = 40):
+        self.freezes, self.num_samples = freezes, num_samples
+
+    def datasets(self):
+        return [*zip(torch.randn(self.num_samples, 2), torch.arange(self.num_samples) % 2, strict=True)], None
+
+    def model(self):
+        return rows()
+
+    def loss(self, outputs, batch):
+        return nn.functional.cross_entropy(outputs, batch[1], reduction="none")
+
+    def callbacks(self):
+        return [self]
+
+    def on_start(self, run, model):
+        model[1].train(not self.freezes)
+
+
+def run_task(world, folder, options, *settings):
+    words = ["task.factory=test_sync_batch_norm_in_jobs:Freezing", f"task.options={options}", "training.epochs=1"]
+    trainer = trainer_of(hpctrain.load_job(None, [*words, *settings]), world, folder)
+    trainer.fit()
+    return trainer
+
+
+@on_several
+def test_a_callback_may_freeze_the_statistics_of_few_samples(world, tmp_path):
+    settings = "training.batch_per_rank=4", "training.accumulate=2"
+    assert run_task(world, tmp_path, "{freezes=true}", *settings).step
+    with pytest.raises(SettingsError, match="only 2 samples"):
+        run_task(world, tmp_path, "{freezes=false}", *settings)
+
+
+@on_several
+def test_a_last_batch_of_one_sample_for_each_rank_is_synchronised(world, tmp_path):
+    trainer = run_task(world, tmp_path, f"{{num_samples={33 * world.group.size}}}", "training.batch_per_rank=32")
+    assert (trainer.step, header_of(trainer)[:12]) == (2, "synchronised")
 
 
 def test_micro_batches_of_a_converted_model_are_refused(world, repository, tmp_path):

@@ -113,7 +113,7 @@ def of_job(ranks: int, mode: str, kind: str) -> Any:
 def of_task(ranks: int, mode: str, dataset: Any, sampler: Any = None, cost: Any = None, **options: Any) -> Any:
     """`options`: those of `TaskLoader`."""
     samples = task_samples(dataset, list, seed=0, rank=0, workers=0, prefetch=0)
-    run = SimpleNamespace(world=_WORLD, note=print)
+    run = SimpleNamespace(world=_WORLD, note=print, may_repeat_samples=True)
     options.update(_settings(ranks), run=run, plan=_PLAN, max_steps=100, num_micro_batches=2)
     if cost is not None:
         options["costs"] = SampleCosts(cost, None)

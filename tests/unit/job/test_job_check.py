@@ -196,7 +196,7 @@ def test_settings_that_would_do_nothing(overrides: str, message: str) -> None:
             "schedule.gamma=0.5",
             "schedule.gamma only works with schedule.name=step or plateau, but schedule.name is cosine",
         ),
-        ("schedule.name=constant schedule.final_factor=0.1", "only works with schedule.name=cosine"),
+        ("schedule.name=constant schedule.final_factor=0.1", "only works with schedule.name=linear or cosine"),
         (
             "training.micro_batches=4",
             "with training.reproducible=true, but training.reproducible is false; training.acc",
@@ -229,7 +229,8 @@ def test_settings_at_their_defaults_are_never_refused_but_told() -> None:
     assert notes_on_unused(job) == (
         "optimizer.alpha only works with optimizer.name=rmsprop, but optimizer.name is sgd: it has no effect",
     )
-    assert notes_on_unused(load_job(None, [f"optimizer.{key}={value}" for key, value in Optimizer()])) == ()
+    every_key = [f"optimizer.{key}={value}".lower() for key, value in Optimizer()]
+    assert notes_on_unused(load_job(None, every_key)) == ()
     assert notes_on_unused(load_job()) == ()
 
 

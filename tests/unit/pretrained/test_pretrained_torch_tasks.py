@@ -15,7 +15,7 @@ from hpctrain import encrypt, load_job
 from hpctrain.errors import DataError, InputError, SettingsError
 from hpctrain.job.record import JobRecord
 from hpctrain.launch.user_key import keyring_of
-from hpctrain.pretrained.hub import has_transformers_4
+from hpctrain.pretrained.hub import _lack, has_transformers_4
 from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.security.cipher import MAGIC
 from hpctrain.torch_support.tracing.torch_deferred_init import materialize
@@ -290,3 +290,8 @@ def test_a_large_corpus_is_split_without_a_list_of_its_samples(task_of, monkeypa
     train, test = task_of("llama", [{"text": f"w{n}"} for n in range(10)], "data.test_fraction=0.3").datasets()
     assert (len(train), len(test), isinstance(train.indices, np.ndarray)) == (7, 3, False)
     assert sorted(VOCABULARY[row[1]] for row in (*train, *test)) == [f"w{n}" for n in range(10)]
+
+
+def test_a_model_of_timm_is_refused_by_name(tmp_path):
+    (tmp_path / "config.json").write_text('{"architecture": "resnet18", "pretrained_cfg": {}}')
+    assert "is a model of timm" in _lack(tmp_path, for_images=True, with_weights=True)

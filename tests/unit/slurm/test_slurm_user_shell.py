@@ -34,14 +34,15 @@ ENTERS = {
     "as_both_reversed": 'exec as_one_text as_docker_image "$@"',
 }
 RANK = """\
-import json, os, pathlib, resource, signal, sys, time
-signal.signal(signal.SIGUSR1, lambda *_: sys.exit(75))
+import json, os, pathlib, resource, sys, time
 home = pathlib.Path.home()
 seen = {"arguments": sys.argv[sys.argv.index("train.py") + 1 :], "folder": os.getcwd(), "variables": dict(os.environ)}
 seen.update(umask=os.umask(0), files=resource.getrlimit(resource.RLIMIT_NOFILE)[0], has_data=(home / "data").exists())
 (home / "new").write_text(json.dumps(seen))
 (home / "new").rename(home / "seen")
 while (home / "wait").exists():
+    if pathlib.Path(os.environ["HPCTRAIN_SUPERVISOR"], "stop.json").exists():
+        sys.exit(75)
     time.sleep(0.02)
 sys.exit(2)
 """
