@@ -17,7 +17,9 @@ from hpctrain.data.sources.names import shown
 from hpctrain.errors import DataError
 from hpctrain.layout.rank_group import RankGroup
 
-_ID_NAME = re.compile(r"(?i:(.*[ _.-])?(id|uid|uuid)|id[ _.-].*|index|idx|row_?(number|num|id))|.*[a-z](Id|ID)")
+_ID_NAME = re.compile(
+    r"(?i:(.*[ _.-])?(id|uid|uuid)|id[ _.-].*|index|idx|(s\. ?)?(no|nr)\.|row_?(number|num|id))|.*[a-z](Id|ID)"
+)
 _FEWEST_ROWS, MOST_ROWS = 20, 200
 _MOST_NAMED = 5
 _MOST_COMPARED = 2**20

@@ -155,6 +155,11 @@ def test_other_columns_are_inputs(column, size, open_ranks):
     assert open_ranks(size, source="csv", path=name)[0].train.sample_shape == (1,)
 
 
+def test_a_row_number_as_spreadsheets_name_it_is_an_id():
+    with pytest.raises(DataError, match=r'"No\." is an id'):
+        opened(write("a.csv", **{"No.": ROWS + 1, "a": NOISE[:, 0], "label": ROWS // 150}))
+
+
 def test_ids_of_a_large_table_are_sampled_with_their_repeats(monkeypatch, open_ranks):
     monkeypatch.setattr(id_columns, "_MOST_COMPARED", 100)
     open_ranks(3, source="csv", path=write("a.csv", store_id=ROWS % 150, label=ROWS % 2))
