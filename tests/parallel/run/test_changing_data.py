@@ -9,7 +9,6 @@ from contextlib import nullcontext
 from operator import attrgetter
 from pathlib import Path
 
-import pandas as pd
 import pytest
 import torch
 from torch.utils.data import ConcatDataset, RandomSampler, Subset, SubsetRandomSampler
@@ -123,11 +122,13 @@ HOLDERS = {
     "joined": lambda chosen: ConcatDataset([Subset(POINTS, chosen), POINTS[:4]]),
     "files": lambda chosen: Listed(names(chosen, folder=f"job-{chosen[0]}")),
     "labelled files": lambda chosen: Listed([(name, len(name)) for name in names(chosen)]),
-    "frame": lambda chosen: Listed(pd.DataFrame({"file": names(chosen), "label": chosen})),
+    "frame": lambda chosen: Listed(pytest.importorskip("pandas").DataFrame({"file": names(chosen), "label": chosen})),
 }
 
 
-@pytest.mark.parametrize("holder", HOLDERS)
+@pytest.mark.parametrize(
+    "holder", [pytest.param(name, marks=[pytest.mark.outside_core] * (name == "frame")) for name in HOLDERS]
+)
 def test_another_split_is_refused_but_the_same_samples_in_another_order_are_not(group, folder, holder):
     chosen = [0, 3, 5, 6, 9, 10, 12, 15]
     as_loop(folder, [HOLDERS[holder](chosen)], 1)
