@@ -197,7 +197,9 @@ def _export(given: Namespace) -> int:
         if given.format == "pretrained":
             what = _export_pretrained(checkpoint, draft, given)
         else:
-            is_standard = _has_standard_targets(checkpoint)
+            from hpctrain.inference.target_scale import has_standard_targets
+
+            is_standard = has_standard_targets(checkpoint)
             num_arrays = export(checkpoint, draft, ema=given.ema, tracked=given.name, has_standard_targets=is_standard)
             which = ", the moving average (EMA) of its weights" * bool(given.ema and checkpoint.names(EMA))
             what = f"{num_arrays} arrays of the model after step {checkpoint.step}{which}"
@@ -209,16 +211,6 @@ def _export(given: Namespace) -> int:
     if choice := describe_choice(checkpoint, given.name):
         say(f"note: {choice}")
     return 0
-
-
-def _has_standard_targets(checkpoint: Checkpoint) -> bool:
-    from hpctrain.data.preparation_file import from_state
-    from hpctrain.data.saved_preparation import SavedPreparation
-
-    if "preparation" not in checkpoint.state:
-        return False
-    arrays = from_state(checkpoint.state["preparation"], str(checkpoint.path))
-    return SavedPreparation(arrays, {}, is_resumed=False).has_standard_targets
 
 
 def _check_export_options(given: Namespace) -> None:

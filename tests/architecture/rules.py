@@ -129,6 +129,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     "train.job_data",  # the same, and model, loss and privacy decide how targets are scaled
     *("train.tasks.built_in_task", "train.tasks.torch_user_task"),  # give each component its sections
     *("train.tasks.torch_factory_job", "train.tasks.torch_distribute_task"),  # the same
+    *("train.batch_norm", "train.tasks.torch_batch_norm"),  # its batches, data, strategy and privacy decide
     *("train.preflight", "train.tasks.find_task", "train.forecast.memory_check"),  # check one, and name its settings
     *("train.forecast.workload", "train.tasks.torch_task_workload"),  # create its model
     *("inference.torch_restored_task", "inference.settings"),  # read one from its record

@@ -47,7 +47,8 @@ def _torch_trainable(model: Any, optimizers: Sequence[Any], plan: Plan, warn: Ca
     see_ends_of_passes()
     trainable = TorchTrainable(model, optimizers, _buckets(model, plan), plan, warn, _typed_gradients)
     if plan.has_sync_batch_norm:
-        trainable.handles.append(SyncedLayers(model, plan, _differentiable, warn))
+        is_together = plan.execution_mode.together and plan.num_readers >= plan.axes["data"].size
+        trainable.handles.append(SyncedLayers(model, plan.axes, _differentiable, warn, is_together=is_together))
     return trainable
 
 

@@ -6,11 +6,11 @@ over the ranks gives the mean and the variance of each channel, and autograd sum
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -23,9 +23,6 @@ from hpctrain.parallel.adapters.layer_meetings import LayerMeetings
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
 from hpctrain.torch_support.torch_layer_kinds import BatchNormBase, NormBase
-
-if TYPE_CHECKING:
-    from hpctrain.parallel.plan import Plan
 
 Sum = Callable[[torch.Tensor], torch.Tensor]
 
@@ -110,18 +107,24 @@ class SyncedLayers:
     """Makes the synchronised layers of a model normalise over the replicas, until `remove`."""
 
     def __init__(
-        self, model: torch.nn.Module, plan: Plan, differentiable: Callable[[Sum], Sum], warn: Callable[[str], None]
+        self,
+        model: torch.nn.Module,
+        axes: Mapping[str, Group],
+        differentiable: Callable[[Sum], Sum],
+        warn: Callable[[str], None],
+        *,
+        is_together: bool,
     ) -> None:
-        """`differentiable` makes an operation of autograd of a sum over ranks."""
+        """`differentiable` makes an operation of autograd of a sum over ranks. `is_together`: all make each pass."""
         self._classes: dict[torch.nn.Module, type[torch.nn.Module]] = {}
-        group, per_sample = plan.axes["data"], plan.axes["domain"].size
+        group, per_sample = axes["data"], axes["domain"].size
         if group.size <= per_sample:
             return
         meetings = LayerMeetings(group, warn)
         layers = [(name, layer) for name, layer in model.named_modules() if is_synced(layer)]
         for number, (name, layer) in enumerate(layers, start=1):
             own_class: Any = type(layer)
-            reason = _obstacle(layer, plan)
+            reason = _obstacle(layer, is_together=is_together)
             refusal = reason and f'the layer "{name}" (SyncBatchNorm) needs the samples of all replicas, but {reason}'
             of_layer = meetings if _is_shared(layer) else None
             _REPLICAS[layer] = _Replicas(group, differentiable, per_sample, refusal, of_layer, number)
@@ -137,10 +140,10 @@ class SyncedLayers:
                 del layer.forward
 
 
-def _obstacle(layer: torch.nn.Module, plan: Plan) -> str:
+def _obstacle(layer: torch.nn.Module, *, is_together: bool) -> str:
     if getattr(layer, "process_group", None) is not None:
         return "it has a process_group: omit that"
-    if not plan.execution_mode.together or plan.num_readers < plan.axes["data"].size:
+    if not is_together:
         return "with this strategy not all ranks make each pass together: use all_reduce, or GroupNorm"
     return ""
 
