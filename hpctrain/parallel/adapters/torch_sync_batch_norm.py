@@ -180,7 +180,7 @@ class SyncBatchNorm(torch.nn.SyncBatchNorm):
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         """(n, channels, ...); ranks may differ in all sizes but the channels. In training mode all ranks call it."""
-        result = _with_all_samples(self, input) if self.training else None
+        result = with_all_samples(self, input) if self.training else None
         return super().forward(input) if result is None else result
 
 
@@ -191,7 +191,7 @@ class _SharedForward:
         self._layer = layer
 
     def __call__(self, input: torch.Tensor) -> torch.Tensor:
-        result = _with_all_samples(self._layer, input) if self._layer.training else None
+        result = with_all_samples(self._layer, input) if self._layer.training else None
         return BatchNormBase.forward(self._layer, input) if result is None else result
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -200,7 +200,7 @@ class _SharedForward:
 
 
 @eager
-def _with_all_samples(layer: BatchNormBase, input: torch.Tensor) -> torch.Tensor | None:
+def with_all_samples(layer: BatchNormBase, input: torch.Tensor) -> torch.Tensor | None:
     """Return None if the layer has only the samples of this rank."""
     replicas = _REPLICAS.get(layer)
     if replicas is None:

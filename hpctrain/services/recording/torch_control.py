@@ -15,6 +15,7 @@ import torch
 from torch.nn import functional
 
 from hpctrain.arrays.global_generators import generators_kept
+from hpctrain.parallel.adapters import torch_sync_batch_norm
 
 _DROPOUTS = ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout", "feature_alpha_dropout")
 _Function = Callable[..., Any]
@@ -39,6 +40,7 @@ class ControlPatches:
         self._replace(torch, "randint", self._integers)
         self._replace(functional, "scaled_dot_product_attention", self._attention)
         self._replace(functional, "batch_norm", self._batch_norm)
+        self._replace(torch_sync_batch_norm, "with_all_samples", lambda *_: None)  # it then calls that function
         self._replace(torch.autocast, "__init__", self._autocast)
 
     def close(self) -> None:

@@ -176,7 +176,9 @@ def test_hosts_meet_once_in_a_step_with_buffers(train, world, monkeypatch):
     with small_collectives(world.group) as callers:
         _, found = train("gpu", f"{EXACT} model.sync_batch_norm=false", WithBuffers())
     assert callers[starts[STEADY] : starts[STEADY + 1]] == ["finish"]
-    assert found == pytest.approx(train("cpu", f"{EXACT} model.sync_batch_norm=false run.device=cpu", WithBuffers())[1], rel=1e-9)
+    assert found == pytest.approx(
+        train("cpu", f"{EXACT} model.sync_batch_norm=false run.device=cpu", WithBuffers())[1], rel=1e-9
+    )
 
 
 @pytest.mark.mpi(min_size=2)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import pickle
+from contextlib import closing
 from dataclasses import replace
 
 import numpy as np
@@ -16,6 +17,7 @@ from torch import nn
 
 import hpctrain
 from hpctrain.errors import ModelError, SettingsError
+from hpctrain.services.recording.torch_control import ControlPatches
 from hpctrain.train.summary import run_info
 
 JOB = ["model.engine=torch", "training.dtype=float64", "training.max_steps=3", "optimizer.name=sgd"]
@@ -188,6 +190,13 @@ def test_layers_keep_their_classes_and_one_rank_can_call_the_model(world, reposi
         for layer in (model[4], copy.deepcopy(model[4]), pickle.loads(pickle.dumps(model[4]))):
             torch.testing.assert_close(layer(inputs), expected)
         assert b"hpctrain" not in pickle.dumps(copy.deepcopy(model[4]).forward)
+
+
+def test_the_control_of_a_rehearsal_turns_synchronised_layers_off_too(world, repository, tmp_path):
+    with closing(ControlPatches(lambda: False)) as control:
+        trainer = run(world, repository, tmp_path, *JOB, factory("plain"), "training.batch_size=8")[0]
+    assert "BatchNorm" in control.turned_off
+    assert not trainer.engine.module[4].running_mean.any()
 
 
 class Freezing(hpctrain.Task, hpctrain.Callback):
