@@ -225,7 +225,8 @@ class RunLifecycle(RunState):
         world, start = self.world, self.loaded.start
         unlock = partial(run_keys, self.run_dir, self.settings.checkpoint, start.resume_setting, self.keyring.source)
         key, key_to_resume = self.session.world.ranks.collect(lambda: (None, None) if world.rank else unlock())[0]
-        self.session.world.ranks.once(lambda: self._check_record(key_to_resume or key))
+        if key_to_resume or key:
+            self.session.world.ranks.once(lambda: self._check_record(key_to_resume or key))
         self.run_dir = replace(self.run_dir, key=key)
         self.saver.storage = Folder(self.run_dir.checkpoints, key, heads={})
 

@@ -70,7 +70,7 @@ def loop(world, folder, steps):
 
 
 @pytest.mark.parametrize(
-    ("train", "on_one_node", "on_two"), [(job, (78, 8, 16), (56, 8, 23)), (loop, (55, 14, 21), (37, 14, 38))]
+    ("train", "on_one_node", "on_two"), [(job, (78, 8, 16), (57, 8, 23)), (loop, (55, 14, 21), (37, 14, 38))]
 )
 def test_start_save_and_resume(world, nodes, folder, counts, monkeypatch, train, on_one_node, on_two):
     """A start lasts to the end of the first step. The save is the last one, and a resume finds and loads it."""

@@ -61,6 +61,7 @@ def test_no_command_imports_what_an_edited_record_names(world, change):
         with pytest.raises(AuthenticationError, match=r"job\.json is not authentic"):
             use()
     assert not Path("imported").exists()
+    world.group.barrier()  # other ranks may still be in load_model
     world.ranks.once(Path("run/job.json").unlink)
     assert hpctrain.load_model("run", key_file="my.key").step == 2
 
