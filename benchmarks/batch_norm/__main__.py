@@ -1,6 +1,6 @@
 """What does synchronised BatchNorm cost?
 
-A task of 20 steps on images of 32 x 32 pixels, with `model.sync_batch_norm` true (synchronised) and false (local),
+A task of 10 steps on images of 32 x 32 pixels, with `model.sync_batch_norm` true (synchronised) and false (local),
 on one thread a rank. `mlp` has 3 narrow layers with BatchNorm. `resnet` has 17, between convolutions with 32 channels.
 torch's own SyncBatchNorm does not run on CPUs, so it is no baseline here.
 
@@ -24,7 +24,7 @@ def main() -> None:
     """Publish the result."""
     options = parser(__doc__, repeats=5)
     options.add_argument("--ranks", type=positive_numbers, default="2", help="world sizes")
-    options.add_argument("--samples", type=positive_numbers, default="4,31", help="of a rank in a step")
+    options.add_argument("--samples", type=positive_numbers, default="4,16", help="of a rank in a step")
     asked = options.parse_args()
     report = Report("batch_norm", (__doc__ or "").strip(), "ms", {"times local": {"synchronised": ["local"]}})
     samples = (sample for ranks in asked.ranks for sample in measure(ranks, asked.samples, asked.repeats))

@@ -16,7 +16,7 @@ import hpctrain
 from benchmarks.harness.measure import in_turns
 from benchmarks.harness.samples import Sample, append_samples
 
-STEPS = 20
+STEPS = 10
 CONTENDERS = {"local": "false", "synchronised": "true"}
 
 
