@@ -61,16 +61,20 @@ class GpuClock:
         self._marks.append(mark)
         return mark.on_gpu
 
+    def switch(self, name: str) -> str:
+        """Count the work that is queued from now on as `name`. Returns the section so far."""
+        self.mark()
+        ended, self._section = self._section, name
+        return ended
+
     @contextmanager
     def section(self, name: str) -> Iterator[None]:
-        """Count the work that a block queues as `name`, without that of inner sections."""
-        self.mark()
-        outer, self._section = self._section, name
+        """`switch` for a block."""
+        outer = self.switch(name)
         try:
             yield
-            self.mark()
         finally:
-            self._section = outer
+            self.switch(outer)
 
     def read(self) -> None:
         """Add the time up to the last event that the GPU has reached."""
@@ -88,8 +92,10 @@ class GpuClock:
             end.on_gpu.time = min(max(begin.on_gpu.time + seconds, end.on_host.time), time.perf_counter())
 
     def shares(self) -> Mapping[str, float]:
-        """Of each section in the time that the GPU has completed since the last call; if there is none, as before."""
-        self.mark()
+        """Of each section in the time that the GPU has completed since the last call; if there is none, as before.
+
+        After a `switch`.
+        """
         self.read()
         if total := sum(self._seconds.values()):
             self._shares = {name: seconds / total for name, seconds in self._seconds.items()}

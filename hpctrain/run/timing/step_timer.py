@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from math import nan
 from typing import Any
@@ -51,6 +51,8 @@ class StepTimer:
         self._gpu_clock: GpuClock | None = None
         self.optimizers: list[Any] = []
         self.num_updates = 0  # of these, in this start
+        self._section = "other"
+        self._delayed_before = 0.0  # by `run_queue`, when the section began
         self._begin_step()
 
     @contextmanager
@@ -75,37 +77,49 @@ class StepTimer:
         return seconds
 
     def _begin_step(self) -> None:
-        self._start = time.perf_counter()
-        self._communication_before = self._traffic.seconds
+        self._start = self._section_start = time.perf_counter()
+        self._communicated = self._traffic.seconds  # when the section began
         self._seconds = dict.fromkeys(SECTIONS, 0.0)
+
+    def switch(self, name: str) -> str:
+        """Count the time from now on as `name`, without the part that is communication. Returns the section so far."""
+        if self._gpu_clock:
+            self._gpu_clock.switch(name)
+        ended, now, communicated = self._section, time.perf_counter(), self._traffic.seconds
+        elapsed, communication = now - self._section_start, communicated - self._communicated
+        self._seconds["communication"] += communication
+        if ended != "other":
+            self._seconds[ended] += elapsed - communication
+            if self._trace is not None:
+                self._trace.add(ended, self._section_start, elapsed)
+        if self.run_queue:
+            self._count_delay(self.run_queue, ended, name, elapsed - communication)
+        self._section, self._section_start, self._communicated = name, now, communicated
+        return ended
+
+    def _count_delay(self, run_queue: RunQueue, ended: str, begun: str, most: float) -> None:
+        if ended in _HELPERS:
+            delayed = run_queue.seconds(_HELPERS[ended]) - self._delayed_before
+            self.delayed_seconds[ended] += max(0.0, min(delayed, most))
+        if begun in _HELPERS:
+            self._delayed_before = run_queue.seconds(_HELPERS[begun])
 
     @contextmanager
     def section(self, name: str) -> Iterator[None]:
-        """Count the time of a block as `name`, without the part that is communication."""
-        run_queue, helper = self.run_queue if name in _HELPERS else None, _HELPERS.get(name, "")
-        delayed = run_queue.seconds(helper) if run_queue else 0.0
-        seconds, before = self._seconds, self._seconds[name]
-        start, communication = time.perf_counter(), self._traffic.seconds
-        with self._gpu_clock.section(name) if self._gpu_clock else nullcontext():
+        """`switch` for a block."""
+        outer = self.switch(name)
+        try:
             yield
-        elapsed = time.perf_counter() - start
-        inside = self._traffic.seconds - communication
-        nested = seconds[name] - before  # such as the wait for torch's loader, inside of that for a trainer's
-        self._seconds[name] += elapsed - inside - nested
-        if run_queue:
-            self.delayed_seconds[name] += max(0.0, min(run_queue.seconds(helper) - delayed, elapsed - inside))
-        if self._trace is not None:
-            self._trace.add(name, start, elapsed)
+        finally:
+            self.switch(outer)
 
     @contextmanager
     def timing_steps_of(self, optimizer: Any) -> Iterator[None]:
         """Context in which the steps of an optimizer count as "optimizer"."""
-        sections = ExitStack()
         self.optimizers.append(optimizer)
 
         def begin(*_: object) -> None:
-            sections.close()  # the step of a subclass calls that of its base
-            sections.enter_context(self.section("optimizer"))
+            self.switch("optimizer")
             self.num_updates += 1
             if optimizer is self.optimizers[0]:
                 is_of_torch = hasattr(optimizer, "param_groups")
@@ -113,16 +127,19 @@ class StepTimer:
                 if rate is not None and not callable(rate):  # else the optimizer chooses it
                     self.learning_rate = as_scalar(rate) * 1  # a copy: schedulers change a tensor in place
 
+        def end(*_: object) -> None:
+            self.switch("other")
+
         with ExitStack() as hooks:
             hooks.callback(optimizer.register_step_pre_hook(begin).remove)
-            hooks.callback(optimizer.register_step_post_hook(lambda *_: sections.close()).remove)
+            hooks.callback(optimizer.register_step_post_hook(end).remove)
             yield
 
     def end_step(self) -> dict[str, float]:
         """Seconds of each section since the last step ended; "other" is the time outside all sections."""
+        self.switch("other")
         seconds = self._seconds
-        seconds["communication"] += self._traffic.seconds - self._communication_before
-        seconds["other"] += max(0.0, time.perf_counter() - self._start - sum(seconds.values()))
+        seconds["other"] = max(0.0, self._section_start - self._start - sum(seconds.values()))
         if self._gpu_clock:
             whole, shares = sum(seconds.values()), self._gpu_clock.shares()
             seconds = {name: whole * shares.get(name, 0.0) for name in SECTIONS}
