@@ -1,0 +1,25 @@
+"""Tools to compose a step once, from the parts that have work."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def has_work(part: object, default: Callable[..., Any]) -> bool:
+    """Whether an object has another method than this one of its base class, which does nothing."""
+    return getattr(getattr(part, default.__name__), "__func__", None) is not default
+
+
+def within(context: Callable[[], AbstractContextManager[object]], function: Callable[P, T]) -> Callable[P, T]:
+    """The function, with each call in a new context."""
+
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        with context():
+            return function(*args, **kwargs)
+
+    return call
