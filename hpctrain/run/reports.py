@@ -246,6 +246,7 @@ class RunReports:
             )
             if "NonFiniteLossError" in shown.get("error", ""):  # the same command would repeat it
                 shown["resume_with"] = shown["resume_with"].replace(SAME_COMMAND, "corrected settings or data")
+        run.step_feed.end()
         self.report(lambda reporter: reporter.on_end(shown))
 
     def _write_times(self) -> None:

@@ -21,11 +21,12 @@ from hpctrain.launch.stop_relay import RelayedStopRequest
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run.device import describe_device
 from hpctrain.run.reporters.reporter import Reporter, RunInfo
+from hpctrain.run.reporters.step_feed import StepFeed
 from hpctrain.run.saving.checkpoint_saver import CheckpointSaver
 from hpctrain.run.saving.keep_best import BestCheckpoint
 from hpctrain.run.saving.quick_stop import QuickStop
 from hpctrain.run.saving.tracked import TrackedState
-from hpctrain.run.service import Service
+from hpctrain.run.service import Services
 from hpctrain.run.session import Session
 from hpctrain.run.start.loaded_job import LoadedJob
 from hpctrain.run.timing.step_statistics import StepStatistics
@@ -73,11 +74,12 @@ class RunState(ABC):
     def __init__(self) -> None:
         self.stop_request: StopRequest = RelayedStopRequest()
         self.reporters: Sequence[Reporter] = ()
+        self.step_feed = StepFeed(self.reporters, 1, 0)  # `StepEnd` makes a new one for other reporters
         self.statistics = StepStatistics()
         self.code = CodeRecord()
         self.checkpoint: Checkpoint | None = None  # that is continued
         self.best: BestCheckpoint | None = None  # with checkpoint.keep_best
-        self.services: list[Service] = []  # in the order of their opening
+        self.services = Services()
         self.trained: dict[str, Any] = {}  # if `is_observed`: what an unchanged script trains, by name
         self.untracked: set[str] = set()  # variables that `Run.track` would take, and that a resume has lost
         self.privacy: SpentPrivacy | None = None

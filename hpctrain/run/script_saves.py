@@ -17,7 +17,7 @@ from hpctrain.errors import ModelError
 from hpctrain.run.following.loader_passes import LoaderPasses
 from hpctrain.run.following.save_places import SAVE_PATIENCE, SKIPS_REST, STOP_PATIENCE, Place, SavePlaces
 from hpctrain.run.position import LoopPosition
-from hpctrain.run.reporters.reporter import StepRecord
+from hpctrain.run.reporters.reporter import EndedStep
 from hpctrain.run.round_rest import RoundRest
 from hpctrain.run.run_state import RunState
 from hpctrain.run.script_models import ScriptModels
@@ -48,7 +48,7 @@ class ScriptSaves:
         self._saved_step = -1  # the last that was saved before the end of its round
         self._stopped_step: int | None = None  # it is saved, and the exit waits for the end of its round
 
-    def after_step(self, record: StepRecord, *, is_at_limit: bool, is_over: bool, is_last_of_loop: bool) -> bool:
+    def after_step(self, step: EndedStep, *, is_at_limit: bool, is_over: bool, is_last_of_loop: bool) -> bool:
         """Also shows the step. `is_last_of_loop`: whether `run.steps` has no more."""
         step_end = self._step_end
         self.keep_best("step")
@@ -57,7 +57,7 @@ class ScriptSaves:
         must_save = False
         if self._can_resume and (is_at_limit or step_end.is_stopping):
             must_save = self._places.allow("step", 0.0 if is_at_limit else STOP_PATIENCE)
-        step_end.finish_step(record, must_save=must_save, may_save=False, is_last=is_over)
+        step_end.finish_step(step, must_save=must_save, may_save=False, is_last=is_over)
         has_saved = step_end.is_saved
         if self._may_save and not (must_save or step_end.is_stopping):
             has_saved |= self._save_what_is_due("step", is_over=is_over)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from hpctrain.run.following.passes import LoaderPass, SavedPass, UsedBatches
     from hpctrain.run.following.source_loops import SourceLoop
     from hpctrain.run.loading.batch_source import BatchSource
-    from hpctrain.run.reporters.reporter import Reporter, StepRecord
+    from hpctrain.run.reporters.reporter import EndedStep, Reporter
     from hpctrain.run.saving.checkpoint_saver import Found, Snapshots
 
 
@@ -49,7 +49,7 @@ class Service:
     def on_commit(self) -> None:
         """The run directory now belongs to this start: see `StartTransaction`. Rank 0."""
 
-    def after_step(self, record: StepRecord, snapshots: Callable[[], Snapshots]) -> None:
+    def after_step(self, ended: EndedStep, snapshots: Callable[[], Snapshots]) -> None:
         """A step has ended on this rank. `snapshots` gives the arrays of a checkpoint that the run does not track."""
 
     def on_results(self, results: Mapping[str, float]) -> None:
@@ -118,3 +118,50 @@ class LoopService(Service):
 
     def on_save_place(self, loops: Collection[SourceLoop], *, is_between_rounds: bool) -> None:
         """A save follows. A resumed script would go on with the next round of one of these loops."""
+
+
+class Services:
+    """The services of a run, in the order of their opening.
+
+    A step calls only the hooks that have work: those that a service overrides, and has not paused.
+
+    Attributes:
+        on_batch, after_step, before_vote, after_vote: these methods of the services, to be called in each step.
+    """
+
+    _STEP_HOOKS = "on_batch", "after_step", "before_vote", "after_vote"
+
+    def __init__(self) -> None:
+        self._services: list[Service] = []
+        self._paused: set[Callable[..., None]] = set()
+        self.on_batch: tuple[Callable[[Any, int], None], ...] = ()
+        self.after_step: tuple[Callable[[EndedStep, Callable[[], Snapshots]], None], ...] = ()
+        self.before_vote: tuple[Callable[[Sequence[LoaderPass]], None], ...] = ()
+        self.after_vote: tuple[Callable[[Mapping[LoaderPass, UsedBatches]], None], ...] = ()
+
+    def __iter__(self) -> Iterator[Service]:
+        return iter(self._services)
+
+    def __reversed__(self) -> Iterator[Service]:
+        return reversed(self._services)
+
+    def append(self, service: Service) -> None:
+        """Add a service that is called after the others."""
+        self.insert(len(self._services), service)
+
+    def insert(self, place: int, service: Service) -> None:
+        """Add a service that is called before the one in this place."""
+        self._services.insert(place, service)
+        self._compose()
+
+    def set_active(self, hook: Callable[..., None], is_active: bool) -> None:
+        """Pause a hook of steps, such as `service.after_step`, or let steps call it again."""
+        if is_active == (hook in self._paused):
+            self._paused ^= {hook}
+            self._compose()
+
+    def _compose(self) -> None:
+        for name in self._STEP_HOOKS:
+            idle = getattr(LoopService, name)
+            hooks = [getattr(service, name) for service in self if getattr(type(service), name, idle) is not idle]
+            setattr(self, name, tuple(hook for hook in hooks if hook not in self._paused))

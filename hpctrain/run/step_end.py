@@ -8,9 +8,9 @@ A loop only says what its state is, and whether it could be resumed from where i
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from math import isfinite, nan
+from math import isfinite
 from typing import Protocol
 
 from hpctrain.base.formatting import listed
@@ -24,14 +24,15 @@ from hpctrain.comm.rank_ranges import named as named_ranks
 from hpctrain.comm.rank_ranges import ranks_by_text
 from hpctrain.errors import NonFiniteLossError
 from hpctrain.parallel.metric_sums import MetricSums
-from hpctrain.run.reporters.reporter import EvaluationRecord, StepRecord, is_training_loss
+from hpctrain.run.reporters.reporter import EndedStep, EvaluationRecord, is_training_loss
+from hpctrain.run.reporters.step_feed import StepFeed
 from hpctrain.run.reporters.terminal import tell_terminal
 from hpctrain.run.reports import RunReports
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.keep_best import BestCheckpoint
 from hpctrain.run.transaction import StartTransaction
-from hpctrain.run.votes import Votes
+from hpctrain.run.votes import NO_VOTES, Votes
 
 
 class SavedLoop(Protocol):
@@ -85,7 +86,8 @@ class StepEnd:
     def votes(self) -> Votes:
         """What this rank asks of all."""
         run = self._run
-        return Votes(stop=bool(run.stop_request), save=run.saver.votes(run.wants_checkpoint), end=run.wants_end)
+        stop, save = run.stop_request.signal is not None, run.saver.votes(run.wants_checkpoint)
+        return Votes(stop, save, run.wants_end) if stop or save or run.wants_end else NO_VOTES
 
     def accept(self, votes: Votes) -> None:
         """These are the votes of all ranks, which have met."""
@@ -108,50 +110,41 @@ class StepEnd:
 
     def record_step(
         self,
-        means: Mapping[str, float],
+        means: Mapping[str, float] | Callable[[], Mapping[str, float]],
         *,
         epoch: int,
         samples: int,
         local_samples: int,
         seconds: Mapping[str, float],
         tokens: int = 0,
-    ) -> StepRecord:
+    ) -> EndedStep:
         """Keep the figures of the step that `run.num_steps` has just counted.
 
         `means`, `samples` and `tokens` are those of the global batch. The `local_samples` of all ranks add up to it.
+        `means` may be a function: see `EndedStep`.
         """
-        run = self._run
-        run.statistics.epoch_ends.end_step(epoch, is_disturbed=run.statistics.is_disturbed)
-        self.add_step(seconds, local_samples)
-        run.statistics.tokens += tokens
-        more = dict(means)
-        record = StepRecord(
-            step=run.num_steps,
-            epoch=epoch,
-            has_loss="loss" in means,
-            loss=more.pop("loss", nan),
-            accuracy=more.pop("accuracy", None),
-            learning_rate=more.pop("learning_rate"),
-            samples=samples,
-            tokens=tokens,
-            seconds=seconds,
-            bytes_sent=None if run.is_adopted else run.world.traffic.bytes_sent,
-            more=more,
-            epsilon=run.privacy.epsilon if run.privacy else None,
-        )
+        run, statistics = self._run, self._run.statistics
+        statistics.epoch_ends.end_step(epoch, is_disturbed=statistics.is_disturbed)
+        if self._transaction.is_pending:
+            self._transaction.commit(run)
+        statistics.add(seconds, local_samples)
+        statistics.tokens += tokens
+        if run.flops.needs_steps:
+            run.flops.after_step(local_samples)
         self._is_due_by_steps |= run.saver.is_due_by_steps(run.num_steps)
-        self._reports.report(lambda reporter: reporter.keep_step(record))
-        for service in run.services:
-            service.after_step(record, self._loop.snapshots)
-        run.statistics.epoch_ends.begin_step()
-        return record
 
-    def add_step(self, seconds: Mapping[str, float], samples: int) -> None:
-        """Internal: record the seconds of the sections of a step, and this rank's samples, for the summary."""
-        run = self._run
-        self._transaction.commit(run)
-        run.statistics.add(seconds, samples)
-        run.flops.after_step(samples)
+        bytes_sent = None if run.is_adopted else run.world.traffic.bytes_sent
+        epsilon = run.privacy.epsilon if run.privacy else None
+        step = EndedStep(run.num_steps, epoch, means, samples, tokens, seconds, bytes_sent, epsilon)
+        if run.reporters:
+            if run.step_feed.reporters is not run.reporters:
+                last_step = run.info.total_steps if run.info else 0
+                run.step_feed = StepFeed(run.reporters, run.settings.run.log_every, last_step)
+            run.step_feed.keep(step)
+        for after_step in run.services.after_step:
+            after_step(step, self._loop.snapshots)
+        statistics.epoch_ends.begin_step()
+        return step
 
     def record_evaluation(
         self, results: Mapping[str, float], *, epoch: int, samples: int, seconds: float, **details: float
@@ -175,12 +168,13 @@ class StepEnd:
         )
         self._reports.report(lambda reporter: reporter.on_evaluate(record))
 
-    def finish_step(self, record: StepRecord, *, must_save: bool, may_save: bool, is_last: bool) -> None:
+    def finish_step(self, step: EndedStep, *, must_save: bool, may_save: bool, is_last: bool) -> None:
         """Show the step, and write the checkpoint of a stop (`must_save`), or else `save_what_is_due`."""
         if must_save:
             self.save()  # first, because the job may be killed soon after a signal
-        self._reports.report(lambda reporter: reporter.on_step(record))
-        if not must_save:
+        if self._run.step_feed.is_showing:
+            self._run.step_feed.show(step)
+        if not must_save and (may_save or self._has_save_vote):
             self.save_what_is_due(may_save=may_save, is_last=is_last)
 
     # The best checkpoint

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from math import isfinite, nan
 from typing import NamedTuple
 from zlib import crc32
@@ -52,16 +51,23 @@ class Votes:
     @classmethod
     def of(cls, sums: np.ndarray) -> Votes:
         """The votes of all ranks, from the sum of their arrays."""
-        return cls(*(sums > 0).tolist())
+        stop, save, end = sums.tolist()
+        return cls(stop > 0, save > 0, end > 0) if stop or save or end else NO_VOTES
 
 
-@dataclass(frozen=True)
+NO_VOTES = Votes()
+"""Those of nearly every step. `StepEnd.votes` and `Votes.of` return this object for them."""
+
+
+@dataclass
 class AgreedVotes:
     """The sums over the ranks that are known by now; if ranks step together, over the global batch.
 
     Attributes:
         gradient: the sum of one number from each rank, finite if all gradients are finite.
         flags: the sums of those that were passed.
+        has_finite_loss: whether the losses of the ranks that step together with this one are finite.
+        is_finite: whether a step can be made, because the gradient is finite too.
     """
 
     sums: MetricSums
@@ -69,15 +75,9 @@ class AgreedVotes:
     gradient: float
     flags: Sequence[float] = ()
 
-    @property
-    def has_finite_loss(self) -> bool:
-        """Whether the losses of the ranks that step together with this one are finite."""
-        return are_losses_finite(self.sums.metrics)
-
-    @cached_property
-    def is_finite(self) -> bool:
-        """Whether a step can be made, because the gradient is finite too."""
-        return self.has_finite_loss and isfinite(self.gradient)
+    def __post_init__(self) -> None:
+        self.has_finite_loss = are_losses_finite(self.sums.metrics)
+        self.is_finite = self.has_finite_loss and isfinite(self.gradient)
 
 
 def agree(
@@ -87,7 +87,8 @@ def agree(
 
     All ranks that step together; only if these are all, they may pass `flags`.
     """
-    metrics, numbers = np.concatenate([sums.array(), [gradient]]), np.concatenate([votes.array(), flags])
+    metrics = np.array([*sums.array().tolist(), gradient], np.float64)
+    numbers = np.array([votes.stop, votes.save, votes.end, *flags], np.float64)
     # With an asynchronous strategy, only a single rank passes flags. They must not count as votes to meet.
     mode.agree(metrics, numbers if mode.together else numbers[: Votes.LENGTH])
     of_votes, of_flags = numbers[: Votes.LENGTH], numbers[Votes.LENGTH :].tolist()
@@ -186,4 +187,4 @@ class Interruption:
 
 def are_losses_finite(sums: Mapping[str, float]) -> bool:
     """Other metrics need not be, such as a ratio of zeros."""
-    return all(isfinite(total) for name, total in sums.items() if name.endswith("loss"))
+    return not [name for name, total in sums.items() if not isfinite(total) and name.endswith("loss")]

@@ -18,7 +18,7 @@ from hpctrain.resilience.stop_request import is_of_submitit
 from hpctrain.run.service import Service
 
 if TYPE_CHECKING:
-    from hpctrain.run.reporters.reporter import StepRecord
+    from hpctrain.run.reporters.reporter import EndedStep
     from hpctrain.run.run_state import RunState
     from hpctrain.run.saving.checkpoint_saver import Snapshots
 
@@ -57,10 +57,10 @@ class ForeignHandlers(Service):
             else:
                 self._run.wants_checkpoint = True
 
-    def after_step(self, record: StepRecord, snapshots: Callable[[], Snapshots]) -> None:
+    def after_step(self, ended: EndedStep, snapshots: Callable[[], Snapshots]) -> None:
         """A save that was just ending may have taken the request for its own."""
         self._has_stepped = True
-        if self._pending and not self._run.stop_request and record.step == self._warned_step + 1:
+        if self._pending and not self._run.stop_request and ended.step == self._warned_step + 1:
             self._run.wants_checkpoint = True
 
     def on_published(self, step: int) -> None:

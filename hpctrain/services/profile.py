@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.base.notes import named_note
-from hpctrain.run.reporters.reporter import StepRecord
+from hpctrain.run.reporters.reporter import EndedStep
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.service import Service
@@ -32,12 +32,12 @@ class Profile(Service):
         checkpoint = self._run.checkpoint
         self._prepare(checkpoint.step + 1 if checkpoint else 1)
 
-    def after_step(self, record: StepRecord, snapshots: Callable[[], Snapshots]) -> None:
+    def after_step(self, ended: EndedStep, snapshots: Callable[[], Snapshots]) -> None:
         """See `Service`."""
         if self._profiler:
-            self._profiler.mark(f"{END_OF_STEP}{record.step}")
-            self._steps.append(record.step)
-        self._prepare(record.step + 1)
+            self._profiler.mark(f"{END_OF_STEP}{ended.step}")
+            self._steps.append(ended.step)
+        self._prepare(ended.step + 1)
 
     def _prepare(self, step: int) -> None:
         if step not in self._wanted:

@@ -31,7 +31,7 @@ from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import WholeState
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.run.reporters.reporter import StepRecord
+from hpctrain.run.reporters.reporter import EndedStep
 from hpctrain.run.run import Run
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.model_state import ModelState
@@ -348,8 +348,8 @@ class Trainer:
         rate = self.learning_rate(self.step, self.total_steps) * self.monitor.plateaus.factor
         is_logged = (self.step + 1) % run.settings.run.log_every == 0 or self.step + 1 == self.total_steps
         self.synchronizer.norm.is_wanted = is_logged
-        for service in run.services:
-            service.on_batch((batch.ids, batch.inputs, batch.targets), len(batch))
+        for on_batch in run.services.on_batch:
+            on_batch((batch.ids, batch.inputs, batch.targets), len(batch))
         if self.canary:
             self.canary.probe.on_batch(batch)
 
@@ -463,7 +463,7 @@ class Trainer:
 
     def _record(
         self, batch: Batch, sums: MetricSums, rate: float, seconds: dict[str, float], more: Mapping[str, float]
-    ) -> StepRecord:
+    ) -> EndedStep:
         if self.balance:
             self.balance.add(seconds, len(batch))
         if self.data_waits:

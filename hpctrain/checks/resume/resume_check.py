@@ -34,7 +34,7 @@ from hpctrain.checks.resume.source_names import SourceNames, without_large_packa
 from hpctrain.checks.resume.switches import Switches
 from hpctrain.resilience.signal_flags import names_in_signal_handlers
 from hpctrain.run.following.fingerprints import Fingerprints, LeftOut, digest_of_batch, has_state_dict, key_name
-from hpctrain.run.reporters.reporter import StepRecord
+from hpctrain.run.reporters.reporter import EndedStep
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.service import Service
@@ -273,7 +273,7 @@ class ResumeCheck(Service):
             self._batches.append(digest_of_batch(batch))
 
     @harmless
-    def after_step(self, record: StepRecord, snapshots: Callable[[], Snapshots]) -> None:
+    def after_step(self, ended: EndedStep, snapshots: Callable[[], Snapshots]) -> None:
         """See `Service`."""
         self._switches.look()
         if not self._has_stepped:
@@ -281,6 +281,7 @@ class ResumeCheck(Service):
             self._compare_files()
         if not (self._waiting or self.saved):
             return
+        record = ended.record
         step = {"batches": self._batches, "learning rate": record.learning_rate, "switches": self._switches.switched()}
         if not self.run.privacy:
             step["loss"] = record.loss

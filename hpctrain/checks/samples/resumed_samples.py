@@ -99,6 +99,7 @@ class ResumedSamples(Service):
         present.append(digest)
         if self._saved and all(map(digest.difference, self._saved[place : place + 1])):
             self._unmatched[place] = take
+            self._run.services.set_active(self.after_step, True)
             self._may_have_grown |= may_grow and all(
                 digest.digest.length != saved.digest.length for saved in self._saved
             )
@@ -141,9 +142,10 @@ class ResumedSamples(Service):
         if differences:
             self._run.note(warning("resume-other-samples", OTHER_SAMPLES.format(differences[-1])))
 
-    def after_step(self, record: object, snapshots: object) -> None:
+    def after_step(self, ended: object, snapshots: object) -> None:
         """See `Service`."""
         self._conclude()
+        self._run.services.set_active(self.after_step, False)
 
     def summary_of_results(self) -> dict[str, Any]:
         """A resume without a step may still evaluate."""

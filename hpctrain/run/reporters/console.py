@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, TextIO
 
 from hpctrain.base import formatting
@@ -14,7 +14,7 @@ from hpctrain.base.printable import heading_and_rows, one_line, say
 from hpctrain.checkpoint.storage import Location
 from hpctrain.comm.gloo.communicator import GLOO
 from hpctrain.run.reporters.metric_curves import metric_text
-from hpctrain.run.reporters.reporter import UNDIVIDED, EvaluationRecord, Reporter, RunInfo, StepRecord
+from hpctrain.run.reporters.reporter import UNDIVIDED, EndedStep, EvaluationRecord, Reporter, RunInfo, StepRecord
 from hpctrain.run_dir.restarts import describe_restarts
 from hpctrain.version import __version__
 
@@ -27,6 +27,7 @@ class Console(Reporter):
     """Header, evaluations, checkpoints, notes and closing table as plain lines. Subclasses show the steps."""
 
     silenced: Collection[str] = ()
+    needs_every_step = False
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -48,6 +49,10 @@ class Console(Reporter):
         for note in info.notes:
             self.on_note(note)
         self.say("")
+
+    def add_skipped(self, steps: Sequence[EndedStep]) -> None:
+        """Count the steps."""
+        self._steps += len(steps)
 
     def on_step(self, record: StepRecord) -> None:
         """Count the step."""

@@ -53,6 +53,7 @@ class Curves(Reporter):
     """
 
     writes_results = True
+    needs_every_step = False
 
     def __init__(self, metrics: Path, image: Path, note: Callable[[str], None]) -> None:
         self._metrics, self._image, self._note = metrics, image, note

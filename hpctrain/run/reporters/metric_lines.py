@@ -5,14 +5,14 @@ metrics.jsonl contains them unchanged; dashboards get the same numbers with the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from math import isnan
 from typing import Any
 
 from hpctrain.job.metrics import METRICS
 from hpctrain.run.reporters import rates
 from hpctrain.run.reporters.metric_curves import OF_EVERY_STEP, is_step
-from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo, StepRecord
+from hpctrain.run.reporters.reporter import EndedStep, EvaluationRecord, Reporter, RunInfo, StepRecord
 
 _NAMES = {
     "loss": "train/loss",
@@ -29,6 +29,7 @@ class MetricLines(Reporter):
     """
 
     writes_results = True
+    needs_every_step = False
 
     def __init__(self, log_every: int) -> None:
         self._log_every = log_every
@@ -43,6 +44,10 @@ class MetricLines(Reporter):
     def on_start(self, info: RunInfo) -> None:
         """Save which step is the last."""
         self._last_step = info.total_steps
+
+    def add_skipped(self, steps: Sequence[EndedStep]) -> None:
+        """Count them for the rates of the next line."""
+        self._since_line.add_all(steps)
 
     def on_step(self, record: StepRecord) -> None:
         """Write the step if it is due."""

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Sequence
 from typing import Literal, TextIO
 
 from hpctrain.run.reporters import rates
 from hpctrain.run.reporters.console import Console
 from hpctrain.run.reporters.progress_bar import ProgressBar
-from hpctrain.run.reporters.reporter import RunInfo, StepRecord
+from hpctrain.run.reporters.reporter import EndedStep, RunInfo, StepRecord
 from hpctrain.run.reporters.terminal import watched_terminal
 
 
@@ -27,6 +28,11 @@ class ProgressLines(Console):
         """Show the header, and save which steps are always shown."""
         super().on_start(info)
         self._said, self._last_step = {info.first_step + 1, info.total_steps}, info.total_steps
+
+    def add_skipped(self, steps: Sequence[EndedStep]) -> None:
+        """Add the steps to the window."""
+        super().add_skipped(steps)
+        self._window.add_all(steps)
 
     def on_step(self, record: StepRecord) -> None:
         """Show the step if it is due."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TextIO
 
@@ -12,12 +12,11 @@ from hpctrain.base import formatting
 from hpctrain.base.printable import encodable, one_line
 from hpctrain.run.reporters import rates
 from hpctrain.run.reporters.console import Console
-from hpctrain.run.reporters.reporter import RunInfo, StepRecord
+from hpctrain.run.reporters.reporter import EndedStep, RunInfo, StepRecord
+from hpctrain.run.reporters.step_feed import REFRESH_SECONDS
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
-
-_REFRESH_SECONDS = 0.2
 
 
 class ProgressBar(Console):
@@ -50,11 +49,16 @@ class ProgressBar(Console):
             self._live.start()
             self._terminal.show_cursor()  # a killed run must not leave a terminal without a cursor
 
+    def add_skipped(self, steps: Sequence[EndedStep]) -> None:
+        """Add the steps to the window."""
+        super().add_skipped(steps)
+        self._window.add_all(steps)
+
     def on_step(self, record: StepRecord) -> None:
         """Update the bar."""
         super().on_step(record)
         self._window.add(record)
-        if time.perf_counter() - self._drawn >= _REFRESH_SECONDS:
+        if time.perf_counter() - self._drawn >= REFRESH_SECONDS:
             with suppress(OSError):
                 self._live.update(self._picture(record), refresh=True)
             self._drawn = time.perf_counter()

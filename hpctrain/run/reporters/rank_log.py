@@ -81,6 +81,8 @@ class HeldLog(logging.Handler):
 class RankLog(Reporter):
     """Writes notes and checkpoints to `log`, because the standard output may not be kept."""
 
+    needs_every_step = False
+
     def __init__(self, log: logging.Logger) -> None:
         self._log = log
         self._alive = time.monotonic()

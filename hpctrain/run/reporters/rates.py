@@ -8,13 +8,13 @@ from collections.abc import Sequence
 
 from hpctrain.base import formatting
 from hpctrain.run.reporters.metric_curves import metric_text
-from hpctrain.run.reporters.reporter import StepRecord, is_training_loss
+from hpctrain.run.reporters.reporter import EndedStep, StepRecord, is_training_loss
 
 _MOST_FURTHER = 6  # values in a line, besides loss and accuracy
 
 
 class Totals:
-    """Sums over steps, updated with each step, because a window may have thousands of steps."""
+    """Sums over steps, updated as steps come and go, because a window may have thousands of steps."""
 
     def __init__(self) -> None:
         self.steps = 0
@@ -22,13 +22,18 @@ class Totals:
         self.tokens = 0
         self._seconds: dict[str, float] = {}
 
-    def add(self, record: StepRecord, times: int = 1) -> None:
-        """Add a step; with `times` of -1 subtract it."""
-        self.steps += times
-        self.samples += times * record.samples
-        self.tokens += times * record.tokens
-        for name, seconds in record.seconds.items():
-            self._seconds[name] = self._seconds.get(name, 0.0) + times * seconds
+    def add(self, record: StepRecord) -> None:
+        """Add a step."""
+        self.add_all([record])
+
+    def add_all(self, steps: Sequence[StepRecord | EndedStep], times: int = 1) -> None:
+        """Add steps; with `times` of -1 subtract them."""
+        self.steps += times * len(steps)
+        for step in steps:
+            self.samples += times * step.samples
+            self.tokens += times * step.tokens
+            for name, seconds in step.seconds.items():
+                self._seconds[name] = self._seconds.get(name, 0.0) + times * seconds
 
     @property
     def seconds(self) -> float:
@@ -62,19 +67,30 @@ class RecentSteps:
     def __init__(self, steps: int = 10, seconds: float = 5.0) -> None:
         self.totals = Totals()
         self._steps, self._seconds = steps, seconds
-        self._records: deque[StepRecord] = deque()
+        self._window: deque[StepRecord | EndedStep] = deque()
 
     def add(self, record: StepRecord) -> None:
-        """Add a step, and remove the oldest ones that are outside the window."""
-        self._records.append(record)
-        self.totals.add(record)
-        while self.totals.steps > self._steps and self.totals.seconds - self._oldest_seconds() >= self._seconds:
-            self.totals.add(self._records.popleft(), times=-1)
+        """Add a step."""
+        self.add_all([record])
+
+    def add_all(self, steps: Sequence[StepRecord | EndedStep]) -> None:
+        """Add steps, and remove the oldest ones that are outside the window."""
+        window, dropped = self._window, []
+        window.extend(steps)
+        self.totals.add_all(steps)
+        seconds = self.totals.seconds
+        while len(window) > self._steps:
+            seconds -= math.fsum(window[0].seconds.values())
+            if seconds < self._seconds:
+                break
+            dropped.append(window.popleft())
+        self.totals.add_all(dropped, times=-1)
 
     @property
     def newest(self) -> list[StepRecord]:
         """The last steps, the newest at the end."""
-        return [self._records[place] for place in range(-min(self._steps, len(self._records)), 0)]
+        steps = [self._window[place] for place in range(-min(self._steps, len(self._window)), 0)]
+        return [step.record if isinstance(step, EndedStep) else step for step in steps]
 
     def summary(self) -> str:
         """The metrics of the newest steps, speed and share of communication over the window, in one line."""
@@ -94,9 +110,6 @@ class RecentSteps:
         if all(record.bytes_sent is not None for record in newest):  # else the communication is not seen
             parts.append(f"communication {formatting.percent(self.totals.share('communication'), 0)}")
         return "  ".join(parts)
-
-    def _oldest_seconds(self) -> float:
-        return math.fsum(self._records[0].seconds.values())
 
 
 def mean_loss(records: Sequence[StepRecord]) -> float:

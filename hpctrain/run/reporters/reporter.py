@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
+from math import nan
 from pathlib import Path
 from typing import Any
 
@@ -79,6 +81,48 @@ class StepRecord:
         return {"loss": self.loss, **accuracy, **self.more, "learning_rate": self.learning_rate}
 
 
+@dataclass
+class EndedStep:
+    """The raw numbers of a step. Its `record` is made only if the step is shown, or if a listener needs it.
+
+    Attributes:
+        means: with "learning_rate"; or a function that returns them, which may be called many steps later.
+    """
+
+    step: int
+    epoch: int
+    means: Mapping[str, float] | Callable[[], Mapping[str, float]]
+    samples: int
+    tokens: int
+    seconds: Mapping[str, float]
+    bytes_sent: int | None
+    epsilon: float | None
+
+    @cached_property
+    def record(self) -> StepRecord:
+        """The step as reporters show it."""
+        more = dict(self.means() if callable(self.means) else self.means)
+        return StepRecord(
+            step=self.step,
+            epoch=self.epoch,
+            has_loss="loss" in more,
+            loss=more.pop("loss", nan),
+            accuracy=more.pop("accuracy", None),
+            learning_rate=more.pop("learning_rate"),
+            samples=self.samples,
+            tokens=self.tokens,
+            seconds=self.seconds,
+            bytes_sent=self.bytes_sent,
+            more=more,
+            epsilon=self.epsilon,
+        )
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """See `StepRecord.metrics`."""
+        return self.record.metrics
+
+
 @dataclass(frozen=True)
 class EvaluationRecord:
     """One exact evaluation on the test data, or the results of a call of `run.log`."""
@@ -102,9 +146,13 @@ class Reporter:
     """Base class of all reporters; it does nothing. Only rank 0 has reporters."""
 
     writes_results = False  # to files or to other programs: see `StartTransaction`
+    needs_every_step = True  # else `keep_step` and `on_step` get only the steps that `StepFeed` selects
 
     def on_start(self, info: RunInfo) -> None:
         """Called before the first step."""
+
+    def add_skipped(self, steps: Sequence[EndedStep]) -> None:
+        """Called without `needs_every_step`, with the steps that lie before the one that it gets next."""
 
     def keep_step(self, record: StepRecord) -> None:
         """Called after every step, before its checkpoint is written: a run resumed from this checkpoint must find the

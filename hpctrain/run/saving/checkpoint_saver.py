@@ -55,6 +55,7 @@ class SaveInterval:
         longest: whatever a save costs.
         cost: of the last save.
         between_failures: so far; with frequent ones, more than `SHARE` pays, by the formula of Young.
+        due_at: when the next save is due, by `time.monotonic`.
     """
 
     shortest: float = inf
@@ -68,19 +69,20 @@ class SaveInterval:
     def restart(self, elapsed: float = 0.0) -> None:
         """A save begins, or began so long ago."""
         self._began = time.monotonic() - elapsed
+        self.set_cost(self.cost)
+
+    def set_cost(self, cost: float) -> None:
+        """The last save has taken so long, which decides when the next one is due."""
+        self.cost = cost
+        seconds = cost / SHARE
+        if self.between_failures:
+            seconds = min(seconds, sqrt(2 * cost * self.between_failures))
+        self.due_at = self._began + min(max(seconds, self.shortest), self.longest)
 
     @property
     def elapsed(self) -> float:
         """Since the last save began."""
         return time.monotonic() - self._began
-
-    @property
-    def is_over(self) -> bool:
-        """Whether the next save is due."""
-        seconds = self.cost / SHARE
-        if self.between_failures:
-            seconds = min(seconds, sqrt(2 * self.cost * self.between_failures))
-        return self.elapsed >= min(max(seconds, self.shortest), self.longest)
 
 
 @dataclass
@@ -172,6 +174,7 @@ class CheckpointSaver:
     def expect_failures(self, seconds_between: float) -> None:
         """Make automatic snapshots often enough for these; 0: none. Any rank."""
         self._snapshot_interval.between_failures = seconds_between
+        self._snapshot_interval.set_cost(self._snapshot_interval.cost)
 
     def only_as_told(self) -> None:
         """Make neither automatic checkpoints nor snapshots, because the run could not continue from them."""
@@ -195,15 +198,13 @@ class CheckpointSaver:
         every = self.settings.every_steps
         return bool(every) and step % every == 0
 
-    def is_due_by_time(self) -> bool:
-        """Whether a checkpoint is due by time. Only rank 0 looks at its clock; the others learn it from its vote."""
-        return self.comm.rank == 0 and not self._in_flight and self._interval.is_over
-
     def _news(self, is_wanted: bool) -> tuple[bool, bool, bool, bool]:
+        """Only rank 0 looks at its clock; the others learn from its vote that a save is due by time."""
+        now = time.monotonic() if self.comm.rank == 0 else -inf
         return (
             is_wanted and not self._is_wanted,
-            not self.is_due and self.is_due_by_time(),
-            not self._is_snapshot_due and self.comm.rank == 0 and self._snapshot_interval.is_over,
+            now >= self._interval.due_at and not (self.is_due or self._in_flight),
+            now >= self._snapshot_interval.due_at and not self._is_snapshot_due,
             self._in_flight is not None and self._in_flight.has_news,
         )
 
@@ -239,7 +240,7 @@ class CheckpointSaver:
             # A loop's variable would keep the previous snapshot alive.
             written = list(map(partial(write, draft, staging=self._staging), snapshots))
         location = publish(self.comm, draft, written, self.settings.keep if prunes else None)
-        self._interval.cost = self._interval.elapsed
+        self._interval.set_cost(self._interval.elapsed)
         self._published(step, location)
         return location
 
@@ -252,7 +253,7 @@ class CheckpointSaver:
         with closing(snapshots):
             self._in_flight = BackgroundSave(self.comm, draft, snapshots, self._buffers, self.settings.keep)
         lacking = self._in_flight.lacking_bytes
-        self._interval.cost = self._interval.elapsed
+        self._interval.set_cost(self._interval.elapsed)
         if most := max(lacking):
             self._in_background = False
             self.note(
@@ -275,7 +276,8 @@ class CheckpointSaver:
     def _go_on(self, how: Callable[[BackgroundSave], Location | None]) -> None:
         save, self._in_flight = self._in_flight, None  # its error is raised once
         if save and (location := how(save)):
-            self._interval.cost += save.seconds  # the thread takes cores and bandwidth from the training
+            # The thread takes cores and bandwidth from the training.
+            self._interval.set_cost(self._interval.cost + save.seconds)
             self._published(save.step, location)
         else:
             self._in_flight = save
@@ -296,7 +298,8 @@ class CheckpointSaver:
             problem = self._memory.save(step, {"step": step, **state, "last_checkpoint": last}, snapshots)
         is_first_use = self._memory.has_grown and not problem
         self._snapshot_costs.append(self._snapshot_interval.elapsed / (_NEW_PAGES if is_first_use else 1))
-        self._snapshot_interval.cost = median_low(self._snapshot_costs)  # one slow snapshot must not leave a long gap
+        # One slow snapshot must not leave a long gap.
+        self._snapshot_interval.set_cost(median_low(self._snapshot_costs))
         if problem and not self._has_skipped:
             self.note(f"snapshots in memory are skipped from step {step} on, while this lasts: {problem}")
         self._has_skipped = bool(problem)

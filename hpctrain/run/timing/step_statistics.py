@@ -41,7 +41,7 @@ class StepStatistics:
         self._section_seconds = dict.fromkeys(SECTIONS, 0.0)
         self._samples = 0
         self.tokens = 0  # of all ranks; if they do not step together, only rank 0 knows all
-        self._newest: deque[list[float]] = deque(maxlen=KEPT_STEPS)  # seconds of each section
+        self._newest: deque[Mapping[str, float]] = deque(maxlen=KEPT_STEPS)  # seconds of each section
         self._newest_samples: deque[int] = deque(maxlen=KEPT_STEPS)
         self._pauses: dict[str, dict[str, float]] = {}
         self.epoch_ends = EpochEnds(KEPT_STEPS)
@@ -56,7 +56,7 @@ class StepStatistics:
         self._num_steps += 1
         self._all_seconds += of_step
         if not self.is_disturbed:
-            self._newest.append([seconds.get(name, 0.0) for name in SECTIONS])
+            self._newest.append(seconds)
             self._newest_samples.append(samples)
         for name, elapsed in seconds.items():
             self._section_seconds[name] += elapsed
@@ -126,7 +126,8 @@ class StepStatistics:
         which are slower, if there are more.
         """
         cold = max(0, _WARM_UP_STEPS - (1 + len(self._step_seconds) - len(self._newest)))
-        mine = np.array(self._newest, np.float32).reshape(-1, len(SECTIONS))
+        rows = [[seconds.get(name, 0.0) for name in SECTIONS] for seconds in self._newest]
+        mine = np.array(rows, np.float32).reshape(-1, len(SECTIONS))
         mine = mine[min(cold, max(len(mine) - 1, 0)) :]
         length = min([*group.comm.gather_objects(len(mine)), max(1, _MOST_ROWS // group.size)])
         if not length:

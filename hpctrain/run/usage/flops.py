@@ -21,10 +21,12 @@ class ModelFlops:
 
     Attributes:
         per_sample: if it follows from the layers.
+        needs_steps: whether `after_step` still has work.
     """
 
     def __init__(self, timer: StepTimer, *, counts: bool) -> None:
         self.per_sample: float | None = None
+        self.needs_steps = counts
         self._timer, self._counts = timer, counts
         self._counter: FlopCounter | None = None
         self._num_steps = self._restarts = 0
@@ -33,6 +35,7 @@ class ModelFlops:
     def after_step(self, samples: int) -> None:
         """`samples`: this rank's share of the batch."""
         self._num_steps += 1
+        self.needs_steps = self._counts and self._num_steps < 2
         if self._num_steps > 2 or not self._counts or self.per_sample or "torch" not in sys.modules:
             return
         from hpctrain.run.usage.torch_flops import FlopCounter

@@ -23,7 +23,7 @@ from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.draws.recurrent_dropout import renew_cudnn_dropout
 from hpctrain.run.replica_place import ReplicaPlace
-from hpctrain.run.reporters.reporter import StepRecord
+from hpctrain.run.reporters.reporter import EndedStep
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.service import Service
 from hpctrain.services.recording.draw_watch import DrawWatch, script_variables
@@ -85,9 +85,9 @@ class RehearsalRecorder(Service):
         """See `Service`."""
         self._write("results", {name: [float(value)] for name, value in results.items()})
 
-    def after_step(self, record: StepRecord, snapshots: Callable[[], Snapshots]) -> None:
+    def after_step(self, ended: EndedStep, snapshots: Callable[[], Snapshots]) -> None:
         """See `Service`."""
-        run = self._run
+        run, record = self._run, ended.record
         self._num_steps += 1
         renew_cudnn_dropout()  # otherwise a resume would differ through no fault of the script, and hide real faults
         state = StateProbe(numbers={name: [float(value)] for name, value in record.metrics.items()})

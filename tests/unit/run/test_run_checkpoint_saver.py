@@ -35,7 +35,7 @@ def test_by_time_on_rank_0_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     due = []
     for seconds in (29.9, 30.0, 1e6):
         monkeypatch.setattr(time, "monotonic", lambda now=1000.0 + seconds: now)
-        due.append([each.is_due_by_time() for each in (first, second, never)])
+        due.append([each.votes(False) for each in (first, second, never)])
     assert due == [[False, False, False], [True, False, False], [True, False, False]]
 
 
@@ -45,7 +45,7 @@ def test_the_interval_follows_from_the_cost(monkeypatch: pytest.MonkeyPatch, cos
     interval = SaveInterval(60, 1800, cost)
     for elapsed in (seconds - 1, seconds):
         interval.restart(elapsed)
-        assert interval.is_over == (elapsed == seconds)
+        assert (interval.due_at <= 0.0) == (elapsed == seconds)
 
 
 AUTOMATIC, NONE = "every 1 to 30 min (2% of the time), in the background", "at a stop and at the end"
@@ -85,6 +85,6 @@ def test_none_is_saved_yet() -> None:
 def test_frequent_failures_shorten_an_automatic_interval(between_failures, seconds):
     interval = SaveInterval(2.0, cost=10.0, between_failures=between_failures)
     interval.restart(0.9 * seconds)
-    assert not interval.is_over
+    assert time.monotonic() < interval.due_at
     interval.restart(seconds)
-    assert interval.is_over
+    assert time.monotonic() >= interval.due_at - 1e-9

@@ -34,8 +34,12 @@ calls = []
 
 class Traced(Service):
     def __getattribute__(self, name):
-        calls.append(name)
+        if name != "after_step":  # it is looked up when the steps are composed
+            calls.append(name)
         return super().__getattribute__(name)
+
+    def after_step(self, step, snapshots):
+        calls.append("after_step")
 
     def state(self):
         return {"traced": 1}
