@@ -22,6 +22,7 @@ TINY = {
     "drop_ins": "--ranks 2 --batches 8 --steps 1 --contenders ddp_gloo,ddp_hpctrain",
     "fields": "--times 20 --steps 2",
     "finetune": "--model {tmp_path}/gpt2 --batch 1 --median 8 --steps 1 --others trainer",
+    "fixed_cost": "--ranks 2 --arrays 4 --steps 2",
     "goodput": "--minutes 1 --kills 1 --contenders hpctrain",
     "gpu_memory": "--cases lora",
     "host_overhead": "--meshes replicas --layers 2",
