@@ -95,6 +95,9 @@ class ValidationCheck(Service):
 
 
 class _FirstSample(ReadWatcher):
+    def needs_samples(self, indices: Sequence[Any]) -> bool:
+        return bool(indices[0] == 0)
+
     def after_samples(self, indices: Sequence[Any], samples: Any) -> Fields | None:
         with suppress(Exception):  # such as for a sparse tensor
             if indices[0] == 0 and isinstance(samples, list) and len(samples) == len(indices):

@@ -26,7 +26,7 @@ OPTIONS = ("num_workers", "pin_memory", "prefetch_factor", "persistent_workers",
 _COLLATE = -1  # in the key of a seed, before the first sample of the batch
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class SampleRequest:
     """Samples to read.
 
@@ -65,6 +65,10 @@ class Failure:
 
 class ReadWatcher:
     """Looks at the reading that a run does anyway. Each worker has a copy. This base class finds nothing."""
+
+    def needs_samples(self, indices: Sequence[Any]) -> bool:
+        """Whether this batch must be read sample by sample, even if the reader could index whole tensors."""
+        return False
 
     def before_samples(self) -> None:
         """The samples of a batch are about to be read."""

@@ -16,6 +16,7 @@ from hpctrain.errors import DataError, SettingsError
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.run.loading.inherited_files import reopen_inherited_files
 from hpctrain.run.loading.local_reader import OPTIONS, Collate, LocalReader, RequestedBatches, SampleRequest
+from hpctrain.run.loading.torch_tensor_batches import TensorBatches, is_plain_tensors
 from hpctrain.run.loading.torch_worker_start import ignore_stop_requests, signals_blocked_in_new_workers, start_method
 from hpctrain.torch_support import internals, patches
 
@@ -32,6 +33,8 @@ class SampleReader(LocalReader):
     def __init__(self, dataset: Any, collate: Collate | None, *, seed: int, rank: int, **options: Any) -> None:
         """`rank` is for messages. Raises SettingsError for `options` that are unknown or invalid."""
         super().__init__(dataset, collate or default_collate, seed=seed, rank=rank)
+        if is_plain_tensors(dataset, self._batches.collate):
+            self._batches = TensorBatches(dataset, default_collate, seed)
         self._requests = _Requests()
         self._seed = seed
         self._loader = data_loader(self._batches, options, self._requests)
