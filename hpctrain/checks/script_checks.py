@@ -90,6 +90,10 @@ class ScriptChecks(LoopCheck):
             checks.compare_replicas(num_replicas, models.undistributed_weights())
         checks.end_step()
         checks.begin_step()
+        services = self._run.services
+        services.set_active(self.on_batch, checks.watches_inputs)
+        if num_skipped := checks.skip_steps():
+            services.pause_through(self.after_vote, self._run.num_steps + 1 + num_skipped)
 
     def on_logged(self, values: Mapping[str, float], *, is_metric: bool = False) -> None:
         """See `LoopService`."""
@@ -97,6 +101,7 @@ class ScriptChecks(LoopCheck):
 
     def on_meeting(self) -> None:
         """See `LoopService`."""
+        super().on_meeting()
         self._logged.compare()
 
     def close(self) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary, WeakSet, ref
+from weakref import WeakKeyDictionary, WeakSet, finalize, ref
 
 from hpctrain.errors import ModelError
 from hpctrain.parallel.optimizers.replicas_only import with_wrapped
@@ -53,6 +53,16 @@ class _Held:
         return OrderedDict, ()  # torch.load accepts only a few classes
 
 
+class _Changes:
+    """Counts how often a model has come or gone, for those who keep the result of `distributed_models`."""
+
+    count = 0
+
+    def add(self) -> None:
+        self.count += 1
+
+
+REGISTRY_CHANGES = _Changes()
 _MODELS: WeakKeyDictionary[Any, DistributedModel] = WeakKeyDictionary()
 _CUT: WeakSet[Any] = WeakSet()  # models of which this process has trained a stage alone
 _OTHERS: WeakSet[Any] = WeakSet()  # optimizers of parameters that are in no distributed model
@@ -63,6 +73,8 @@ def register(model: Any, optimizer: Any, synchronizer: Synchronizer) -> None:
     names = {id(parameter): (ref(parameter), name) for name, parameter in model.named_parameters()}
     object.__setattr__(model, "_synchronizer", _Held(synchronizer))
     _MODELS[model] = DistributedModel(ref(synchronizer), names, WeakSet(with_wrapped(one_or_more(optimizer))))
+    REGISTRY_CHANGES.add()
+    finalize(model, REGISTRY_CHANGES.add)
     if "torch" in sys.modules:
         patches.hook_optimizers(_check_known)
 
@@ -127,6 +139,7 @@ def unregister(model: Any) -> None:
     """Nothing is at work on `model` any more."""
     model = _registered(model)
     del _MODELS[model]
+    REGISTRY_CHANGES.add()
     object.__delattr__(model, "_synchronizer")
 
 

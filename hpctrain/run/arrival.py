@@ -61,6 +61,7 @@ class LoopArrival:
         self._run = run
         self._finished = FinishedLoops(run)
         self._last_loop = ""  # that this start has trained to its end
+        self.has_set_up = True  # since the last step: else `end_step` has no work
         self._folds: list[str] = []  # loops whose model the script has replaced
         self._has_skipped_lost_fold = False
         self._is_rewound = False  # whether tracked objects have the state of a finished loop
@@ -124,6 +125,7 @@ class LoopArrival:
 
     def track(self, objects: Mapping[str, Any]) -> None:
         """See `Run.track`."""
+        self.has_set_up = True
         is_landmark = not (self._position.steps_loop or self._passes.is_in_pass())
         if is_landmark:
             self._count("track")
@@ -148,7 +150,7 @@ class LoopArrival:
         if is_there:
             self._load(left_out=objects)
             self._target = None
-        self._edits.begin()
+        self.begin_set_up()
 
     def _replaces_model(self, objects: Mapping[str, Any]) -> bool:
         earlier = self._tracked.objects
@@ -194,7 +196,7 @@ class LoopArrival:
                 self._load()  # the run has no steps left
             self._target = None
             self._keep(f"epochs {self._position.phase}", may_gather=is_complete and is_fold)
-        self._edits.begin()
+        self.begin_set_up()
 
     def begin_section(self) -> None:
         """An epoch begins, or the code after the last."""
@@ -226,11 +228,11 @@ class LoopArrival:
         finally:
             if not (is_skipped or self._position.is_inside):
                 self._keep(loop, may_gather=is_complete and is_fold)
-            self._edits.begin()
+            self.begin_set_up()
 
     def _keep(self, loop: str, *, may_gather: bool) -> None:
         if not self._run.summary:  # else a stop request has ended the loop, and the run
-            self._last_loop = loop
+            self._last_loop, self.has_set_up = loop, True
             self._finished.keep(loop, may_gather=may_gather)
 
     def _skip(self, loop: str) -> None:
@@ -275,10 +277,12 @@ class LoopArrival:
 
     def begin_set_up(self) -> None:
         """An epoch begins, or a loop over a loader has ended."""
+        self.has_set_up = True
         self._edits.begin()
 
     def end_step(self) -> None:
         """What has changed since the set-up is the work of training. Raises SettingsError for an ignored edit."""
+        self.has_set_up = False
         self._optimizers.after_step()
         self._finished.after_step(only_weights=self.is_asked)
         self._last_loop = ""

@@ -63,34 +63,44 @@ class RunLoader:
         return self._iterate(self._loop.stack.call())
 
     def _iterate(self, call: ScriptCall) -> Iterator[Any]:
-        loop = self._loop
-        traffic = loop.run.world.traffic
+        loop, run = self._loop, self._loop.run
+        traffic, timer = run.world.traffic, run.timer
         current = loop.begin_pass(self.source, self._name, call)
         is_alone = None  # whether the loop has done without other ranks for all batches so far
         is_exhausted = False
         try:
             with closing(self._batches(current)) as batches:
                 while current.is_open and not (loop.is_over and current.has_steps):
-                    with loop.run.timer.section("data"):
+                    section = timer.switch("data")
+                    try:
                         batch = next(batches, None)
+                    finally:
+                        timer.switch(section)
                     if batch is None:
                         is_exhausted = True
                         break
                     loop.passes.add_batch(current, batch)
-                    is_evaluation = is_alone and not (current.has_steps or current.feed.window.has_queue)
-                    if is_evaluation and batch.is_filler and not getattr(self.source, "is_poisson", False):
-                        if call.innermost.callee in ("list", "tuple"):
-                            loop.run.warn(warning("filler-counted", _SHORTER_LIST.format(size=batch.global_size)))
-                        continue  # such a loop adds up its own sums, in which a filler would count
+                    feed, is_filler = current.feed, batch.is_filler
+                    if is_filler and is_alone and self._leaves_out_filler(current, batch):
+                        continue
+
+                    # Give the batch to the script.
                     self.index, self.is_last = current.num_batches - 1, batch.is_last
-                    self.global_size, self.feed = batch.global_size, current.feed
-                    self._is_filler, before, num_steps = batch.is_filler, traffic.seconds, loop.run.num_steps
-                    loop.draws.begin_batch(current)
-                    for service in loop.run.services:
-                        service.on_batch(batch.data, batch.num_samples)
-                    with loop.served.serving(current):
-                        yield batch.data
-                    if loop.run.num_steps != num_steps and current.feed.is_shared:
+                    self.global_size, self.feed, self._is_filler = batch.global_size, feed, is_filler
+                    before, num_steps = traffic.seconds, run.num_steps
+                    if loop.draws.open_pass is None:
+                        loop.draws.begin_batch(current)
+                    for on_batch in run.services.on_batch:
+                        on_batch(batch.data, batch.num_samples)
+                    loop.served.serve(feed)
+                    if is_filler:
+                        loop.served.is_filler_handled = False
+                    yield batch.data
+
+                    # The script asks for the next one.
+                    if is_filler:
+                        loop.served.check_filler(batch, feed)
+                    if loop.saves.is_busy and run.num_steps != num_steps and current.feed.is_shared:
                         loop.end_batch()
                     is_alone = is_alone is not False and traffic.seconds == before
             loop.draws.end_pass(current, is_together=current.is_open and current.feed.is_shared)
@@ -100,6 +110,14 @@ class RunLoader:
             if hasattr(self.source, "ended") and current.is_open and is_used:
                 self.source.ended = current.state
             loop.end_pass(current, is_exhausted=is_exhausted)
+
+    def _leaves_out_filler(self, current: LoaderPass, batch: LoadedBatch) -> bool:
+        """An evaluation that does not communicate adds up its own sums, in which a filler would count."""
+        if current.has_steps or current.feed.window.has_queue or getattr(self.source, "is_poisson", False):
+            return False
+        if current.call.innermost.callee in ("list", "tuple"):
+            self._loop.run.warn(warning("filler-counted", _SHORTER_LIST.format(size=batch.global_size)))
+        return True
 
     def _batches(self, current: LoaderPass) -> Generator[LoadedBatch]:
         replica, start = self._loop.models.replica(), current.num_batches

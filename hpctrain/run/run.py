@@ -299,7 +299,7 @@ class Run(RunLifecycle):
                 run.mean(losses).backward()
                 optimizer.step()
         """
-        return self._of_script("mean").mean(values, weights, loader)
+        return (self._script or self._of_script("mean")).mean(values, weights, loader)
 
     def sum(self, values: Any, *, loader: RunLoader | None = None) -> Any:
         """Add up `values` over the samples of the global batch. Every rank must call it, and gets the same result.
@@ -390,7 +390,7 @@ class Run(RunLifecycle):
         """
         if len(values) > MOST_VALUES:
             raise ModelError(f"run.step() got {len(values)} values, and takes {MOST_VALUES}: pass others to run.log()")
-        loop = self._of_script("step").loop
+        loop = (self._script or self._of_script("step")).loop
         if not self.num_steps:
             loop.draws.before_first_step(has_pass=bool(loop.passes.open_passes))
         loop.step(self._read("run.step()", values))

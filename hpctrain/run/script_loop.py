@@ -103,7 +103,7 @@ class ScriptLoop:
 
         # What it saves, and where.
         self._places = SavePlaces(run, self.position, self.passes, self.stack, self.note_once)
-        self._saves = ScriptSaves(run, step_end, self.models, self.position, self.passes, self._places)
+        self.saves = ScriptSaves(run, step_end, self.models, self.position, self.passes, self._places)
         self._has_ended = False
         self._has_all_models = True
         self._streams: list[Any] = []  # the sources with a state, whose loaders a resumed script makes again
@@ -176,13 +176,13 @@ class ScriptLoop:
 
     def note_results(self, values: Mapping[str, float]) -> None:
         """They were logged. Any rank."""
-        self._saves.note_results(values, has_stepped=self._has_stepped)
+        self.saves.note_results(values, has_stepped=self._has_stepped)
 
     def after_track(self) -> None:
         """The header describes the models that are tracked before the first step."""
         if not self._has_stepped:
             synchronizers = self.models.synchronizers()
-            self._num_weights = sum(model.state.num_weights() for model in dict.fromkeys(synchronizers))
+            self._num_weights = sum(model.state.num_weights() for model in synchronizers)
             if synchronizers:
                 self._reports.find_device_path(synchronizers[0])
         if not self.arrival.is_pending:
@@ -220,7 +220,7 @@ class ScriptLoop:
 
     def _end_epoch(self, *, is_last: bool) -> None:
         if self._is_at_limit and self._step_end.is_saved:
-            self._saves.keep_best("epoch")
+            self.saves.keep_best("epoch")
             return  # the checkpoint is that of the last step, so that a higher limit goes on from there
         self._check_restored()
         self.position.next_epoch()
@@ -228,7 +228,7 @@ class ScriptLoop:
         self.arrival.begin_section()
         self._step_end.mark_changed()
         self._vote({}, 0)
-        if self._saves.after_epoch(is_last=is_last or self.is_over):
+        if self.saves.after_epoch(is_last=is_last or self.is_over):
             self._exit_preempted()
 
     def steps(self, number: int) -> Iterator[int]:
@@ -246,8 +246,8 @@ class ScriptLoop:
                 num_steps = self.run.num_steps
                 yield step
                 if self.run.num_steps == num_steps:
-                    self._saves.keep_best("batch")
-                else:
+                    self.saves.keep_best("batch")
+                elif self.saves.is_busy:
                     self.end_batch()
             if not self._step_end.is_saved:  # for the last checkpoint, which follows the end of the script
                 self.checks.on_save_place(self.position.step_loops, is_between_rounds=True)
@@ -318,7 +318,7 @@ class ScriptLoop:
 
     def end_batch(self) -> None:
         """The script asks for the next one, and has made a step since it got the last."""
-        if self._saves.after_batch(is_over=self.is_over):
+        if self.saves.after_batch(is_over=self.is_over):
             self._exit_preempted()
 
     def batch_of(self, values: Any, loader: _Loader | None) -> LoadedBatch | None:
@@ -338,35 +338,41 @@ class ScriptLoop:
         seconds["compute"] += seconds["other"]
         seconds["other"] = 0.0
         read = self.passes.read_since_step()
-        self.checks.before_vote(read)
-        self._check_restored()
-        self.arrival.end_step()
+        for before_vote in run.services.before_vote:
+            before_vote(read)
+        is_first = not self._has_stepped
+        if is_first:
+            self._check_restored()
+        if self.arrival.has_set_up:
+            self.arrival.end_step()
 
         # Find the batches that the step has used.
         is_first_of_section = not self.passes.has_stepped
         used = self.passes.end_step(run.num_steps + 1)
         self._places.after_step(sum(seconds.values()), used, is_first_of_section=is_first_of_section)
-        samples = sum(batches.num_samples for batches in used.values())
-        weight = sum(batches.num_local_samples for batches in used.values()) if samples else 1
+        samples = sum([batches.num_samples for batches in used.values()])
+        weight = sum([batches.num_local_samples for batches in used.values()]) if samples else 1
         if self.private:
             values, samples = self.private.step(values)
             weight = 1
 
         # Ranks exchange their values and votes.
-        is_first = not self._has_stepped
         if is_first:
             self._first_step(used)
         means = self._vote(values, weight, read)
-        self._step_end.warn_of_losses(means)
-        self.checks.after_vote(used)
+        is_finite = all(map(isfinite, means.values()))
+        if not is_finite:
+            self._step_end.warn_of_losses(means)
+        for after_vote in run.services.after_vote:
+            after_vote(used)
         if is_first:
             run.timer.restart()  # rank 0 has started the reporters, and the others have waited for that
 
         # Count and record the step.
         run.num_steps += 1
-        self._add_to_epoch(means, samples or 1)
+        self._add_to_epoch(means, samples or 1, is_finite=is_finite)
         record = self._step_end.record_step(
-            {"learning_rate": run.learning_rate, **means},
+            {"learning_rate": run.timer.learning_rate, **means},
             epoch=self.position.epoch,
             samples=samples,
             local_samples=0 if run.world.rank else samples,
@@ -376,7 +382,7 @@ class ScriptLoop:
         # Save, and perhaps stop.
         self._is_at_limit = run.num_steps == run.settings.max_steps
         self.is_over = self.is_over or self._is_at_limit
-        if self._saves.after_step(
+        if self.saves.after_step(
             record,
             is_at_limit=self._is_at_limit,
             is_over=self.is_over,
@@ -437,21 +443,24 @@ class ScriptLoop:
             for loader_pass in read:
                 loader_pass.feed.is_shared = True
         self._step_end.accept(agreed.votes)
-        self.is_over = self.is_over or agreed.votes.end
+        self.is_over |= agreed.votes.end
         return agreed.means
 
-    def _add_to_epoch(self, means: Mapping[str, float], weight: int) -> None:
+    def _add_to_epoch(self, means: Mapping[str, float], weight: int, *, is_finite: bool) -> None:
         epoch = self.position.phase, self.position.epoch
         if self._summed_epoch != epoch:
             self._summed_epoch = epoch
             self._step_end.epoch_sums = {}
-        # A loss of NaN shows in the mean, unless the script has skipped its update.
         before, self._num_updates = self._num_updates, self.models.num_updates + self.run.timer.num_updates
-        is_skipped = before == self._num_updates and bool(self.run.timer.optimizers or self.models.synchronizers())
-        counted = [
-            name for name, mean in means.items() if isfinite(mean) or (is_training_loss(name) and not is_skipped)
-        ]
-        totals = {name: means[name] * weight for name in counted}
+        if not is_finite:
+            # A loss of NaN shows in the mean, unless the script has skipped its update.
+            is_skipped = before == self._num_updates and bool(self.run.timer.optimizers or self.models.synchronizers())
+            means = {
+                name: mean
+                for name, mean in means.items()
+                if isfinite(mean) or (is_training_loss(name) and not is_skipped)
+            }
+        totals = {name: mean * weight for name, mean in means.items()}
         self._step_end.add_to_epoch(MetricSums(totals, weight))
         for name in totals:
             total, samples = self._step_end.epoch_sums[name]
@@ -475,7 +484,7 @@ class ScriptLoop:
         self.passes.has_stepped = False  # so no pass leads to this place
         if self._has_stepped or self.run.saver.is_from_snapshot:
             self._step_end.save()
-        self._saves.keep_best("epoch")
+        self.saves.keep_best("epoch")
         if self.run.checkpoint and not self._has_stepped:
             self._explain_no_steps()
         self._end("completed")

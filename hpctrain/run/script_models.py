@@ -5,12 +5,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from hpctrain.arrays.nest import arrays_in
 from hpctrain.errors import ModelError
 from hpctrain.parallel.memory import is_torch
-from hpctrain.parallel.registry import distributed_models, is_synchronized
+from hpctrain.parallel.registry import REGISTRY_CHANGES, distributed_models, is_synchronized
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.gpu import CupyGpu
 from hpctrain.run.loading.batch_source import Replica
@@ -24,6 +24,8 @@ class ScriptModels:
         self._run = run
         self._steps_before = WeakKeyDictionary({model: model.num_steps for _, model in distributed_models()})
         self._replica: Replica | None = None  # that a loader has got last
+        self._known: list[ref[Synchronizer]] = []  # weak, so that a closed model frees its buckets
+        self._known_at = -1, -1  # the changes of the registry and of the tracked objects
 
     def tracked(self) -> list[Synchronizer]:
         """Of the models that were passed to `run.track`."""
@@ -31,7 +33,11 @@ class ScriptModels:
 
     def synchronizers(self) -> list[Synchronizer]:
         """Of the tracked models, or else of all that were distributed in the run."""
-        return self.tracked() or [model for _, model in distributed_models() if model not in self._steps_before]
+        changes = REGISTRY_CHANGES.count, self._run.tracked.num_changes
+        if changes != self._known_at:
+            found = self.tracked() or [model for _, model in distributed_models() if model not in self._steps_before]
+            self._known, self._known_at = [*map(ref, dict.fromkeys(found))], changes
+        return [synchronizer for known in self._known if (synchronizer := known()) is not None]
 
     def modules(self) -> list[Any]:
         """The tracked models that are distributed, or else all tracked ones."""
@@ -68,7 +74,7 @@ class ScriptModels:
     @property
     def num_updates(self) -> int:
         """The steps of their optimizers."""
-        return sum(synchronizer.num_steps for synchronizer in self.synchronizers())
+        return sum([synchronizer.num_steps for synchronizer in self.synchronizers()])
 
     @property
     def num_copies(self) -> int:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
+
 from hpctrain.arrays.library import package_of
 from hpctrain.errors import ModelError, SettingsError
-from hpctrain.parallel.checks.check_interval import is_check_due
+from hpctrain.parallel.checks.check_interval import next_check
 from hpctrain.parallel.checks.counted_samples import do_samples_count
 from hpctrain.run.batch_gather import array_gather
 from hpctrain.run.batch_sums import array_mean, array_sum, without_masked
@@ -49,6 +51,8 @@ class ScriptRun:
         self._place = ReplicaPlace(run.world, self.loop.models.synchronizers)
         self.divisors: Any = 0.0
         self._num_losses = 0  # calls of `mean`
+        self._next_check = 1  # the call that compares the losses of a replica's ranks
+        self._means: dict[tuple[type, type], Callable[..., tuple[Any, Any]]] = {}  # by the types of values and weights
         self._gathered: LoadedBatch | None = None  # the batch of the last `gather`
         self._has_table = False
 
@@ -62,6 +66,7 @@ class ScriptRun:
         loop.draws.compare_seeds()
         readable = readable_dataset(dataset, batch_size, options, is_private=bool(loop.private))
         self._has_table |= isinstance(readable, ArrayTable)
+        self._means.clear()
         loop.checks.on_dataset(readable, options)
 
         # All ranks must describe the same batches.
@@ -91,29 +96,39 @@ class ScriptRun:
 
     def mean(self, values: Any, weights: Any, loader: RunLoader | None) -> Any:
         """See `Run.mean`."""
-        is_filler, has_weights = self._is_filler(values, loader), weights is not None
-        values, weights = without_masked(values, weights)
-        if self._gives_tensor(values, weights):
-            from hpctrain.run.torch_mean import global_mean
-
-            mean, divisor = global_mean(self._run.world, values, weights, is_filler=is_filler)
-        else:
-            mean, divisor = array_mean(self._run.world, values, weights, is_filler=is_filler)
-        self._check_losses(values)
+        batch = self.loop.served.batch_of(values, None if loader is None else loader.feed)
+        has_weights = weights is not None
+        if isinstance(values, np.ma.MaskedArray) or isinstance(weights, np.ma.MaskedArray):
+            values, weights = without_masked(values, weights)
+        mean_of = self._means.get((type(values), type(weights))) or self._choose_mean(values, weights)
+        mean, divisor = mean_of(self._run.world, values, weights, is_filler=batch is not None and batch.is_filler)
+        self._num_losses += 1
+        if self._num_losses == self._next_check:
+            self._check_losses(values)
         if has_weights:
             self.divisors = self.divisors + divisor
         if self.loop.private and mean.requires_grad:
             return self.loop.private.mean(mean, values, has_weights=has_weights)
         return mean
 
+    def _choose_mean(self, values: Any, weights: Any) -> Callable[..., tuple[Any, Any]]:
+        mean_of: Callable[..., tuple[Any, Any]] = array_mean
+        if self._gives_tensor(values, weights):
+            from hpctrain.run.torch_mean import global_mean
+
+            mean_of = global_mean
+        self._means[type(values), type(weights)] = mean_of
+        return mean_of
+
     def _check_losses(self, values: Any) -> None:
-        self._num_losses += 1
-        if is_check_due(self._num_losses) and (synchronizer := self._place.synchronizer):
+        self._next_check = next_check(self._num_losses)
+        if synchronizer := self._place.synchronizer:
             synchronizer.division.check_losses(values if getattr(values, "requires_grad", False) else ())
 
     def sum(self, values: Any, loader: RunLoader | None) -> Any:
         """See `Run.sum`."""
-        is_filler = self._is_filler(values, loader)
+        batch = self.loop.batch_of(values, loader)
+        is_filler = batch is not None and batch.is_filler
         values, _ = without_masked(values)
         if not self._gives_tensor(values):
             return array_sum(self._run.world, values, self.loop.models.num_copies, is_filler=is_filler)
@@ -145,13 +160,9 @@ class ScriptRun:
 
     def _gives_tensor(self, *arguments: Any) -> bool:
         """Whether the result for these values is a tensor. Loops of torch get one for lists and NumPy arrays too."""
-        if any(package_of(argument) == "torch" for argument in arguments):
+        if "torch" in map(package_of, arguments):
             return True
         return not self._has_table and is_torch_installed()
-
-    def _is_filler(self, values: Any, loader: RunLoader | None) -> bool:
-        batch = self.loop.batch_of(values, loader)
-        return batch is not None and batch.is_filler
 
     def counts_for_metric(self, arguments: Sequence[Any]) -> bool | None:
         """See `MetricObjects`."""

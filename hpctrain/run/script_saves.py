@@ -25,7 +25,11 @@ from hpctrain.run.step_end import StepEnd
 
 
 class ScriptSaves:
-    """All ranks call each method, except `note_results`. Those named `after_` return whether the script is to exit."""
+    """All ranks call each method, except `note_results`. Those named `after_` return whether the script is to exit.
+
+    Attributes:
+        is_busy: whether the last step or epoch may have left work for `after_batch`.
+    """
 
     def __init__(
         self,
@@ -42,6 +46,7 @@ class ScriptSaves:
         self._position = position
         self._passes = passes
         self._places = places
+        self.is_busy = True
         self._logged: tuple[float, int, bool] | None = None  # see `note_results`
         self._rest = RoundRest(run, models, position)
         self._first_step = run.num_steps + 1
@@ -50,7 +55,12 @@ class ScriptSaves:
 
     def after_step(self, step: EndedStep, *, is_at_limit: bool, is_over: bool, is_last_of_loop: bool) -> bool:
         """Also shows the step. `is_last_of_loop`: whether `run.steps` has no more."""
-        step_end = self._step_end
+        step_end, run = self._step_end, self._run
+        is_watched = is_at_limit or run.best is not None or run.num_steps == self._first_step
+        self.is_busy = is_watched or self._places.is_waiting or step_end.has_requests()
+        if not self.is_busy:
+            step_end.finish_step(step, must_save=False, may_save=False, is_last=is_over)
+            return False
         self.keep_best("step")
 
         # The step limit and a stop request save at once, if the place allows it.
@@ -85,6 +95,7 @@ class ScriptSaves:
 
     def after_epoch(self, *, is_last: bool) -> bool:
         """`is_last`: whether the loop over epochs ends here."""
+        self.is_busy = True
         self.keep_best("epoch")
         if not is_last:
             return self._save_or_stop("epoch", is_over=False)

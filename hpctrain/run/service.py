@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -127,6 +128,7 @@ class Services:
 
     Attributes:
         on_batch, after_step, before_vote, after_vote: these methods of the services, to be called in each step.
+        wake_step: the step after which `wake` has work.
     """
 
     _STEP_HOOKS = "on_batch", "after_step", "before_vote", "after_vote"
@@ -134,6 +136,8 @@ class Services:
     def __init__(self) -> None:
         self._services: list[Service] = []
         self._paused: set[Callable[..., None]] = set()
+        self._sleeping: dict[Callable[..., None], int] = {}  # paused hooks, with the last step without them
+        self.wake_step: float = inf
         self.on_batch: tuple[Callable[[Any, int], None], ...] = ()
         self.after_step: tuple[Callable[[EndedStep, Callable[[], Snapshots]], None], ...] = ()
         self.before_vote: tuple[Callable[[Sequence[LoaderPass]], None], ...] = ()
@@ -159,6 +163,19 @@ class Services:
         if is_active == (hook in self._paused):
             self._paused ^= {hook}
             self._compose()
+
+    def pause_through(self, hook: Callable[..., None], step: int) -> None:
+        """Pause a hook until this step has ended."""
+        self.set_active(hook, False)
+        self._sleeping[hook] = step
+        self.wake_step = min(self.wake_step, step)
+
+    def wake(self) -> None:
+        """The step `wake_step` has ended."""
+        for hook in [hook for hook, step in self._sleeping.items() if step == self.wake_step]:
+            del self._sleeping[hook]
+            self.set_active(hook, True)
+        self.wake_step = min(self._sleeping.values(), default=inf)
 
     def _compose(self) -> None:
         for name in self._STEP_HOOKS:

@@ -143,6 +143,8 @@ class StepEnd:
             run.step_feed.keep(step)
         for after_step in run.services.after_step:
             after_step(step, self._loop.snapshots)
+        if run.num_steps >= run.services.wake_step:
+            run.services.wake()
         statistics.epoch_ends.begin_step()
         return step
 
@@ -221,6 +223,11 @@ class StepEnd:
                 self._run.saver.wait()
         self._saved_step = self._run.num_steps
         self._is_due_by_steps = False
+
+    def has_requests(self) -> bool:
+        """Whether ranks have asked for a stop or a save that is not done yet."""
+        saver = self._run.saver
+        return self.is_stopping or self._has_save_vote or self._is_due_by_steps or saver.is_due or saver.wants_snapshot
 
     def is_due(self) -> bool:
         """Whether `save_what_is_due` would write something."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from math import isfinite, nan
 from typing import NamedTuple
 from zlib import crc32
@@ -111,19 +112,17 @@ def agree_on_step(
     `batch_checksums` has a number for each loader that the step has read from. All ranks. Raises ModelError if they
     pass different names, and DataError if their samplers have drawn different batches.
     """
-    names = sorted(values)
-    numbers = np.zeros(_NUM_FACTS + MOST_VALUES)  # the message has the same length whatever a rank passes
-    of_values = numbers[_NUM_FACTS : _NUM_FACTS + len(names)]
-    if weight:
-        of_values[:] = [values[name] * weight for name in names]
+    names, names_checksum = _sorted_names(tuple(values))
+    totals = [values[name] * weight for name in names] if weight else []
+    length = _NUM_FACTS + len(names)
 
-    # The same sum over ranks shows whether they agree on these numbers.
-    names_checksum = crc32(" ".join(names).encode())
+    # The same sum over ranks shows whether they agree on the names and the batches.
     drawn, num_passes = sum(batch_checksums), len(batch_checksums)
-    numbers[: Votes.LENGTH] = votes.array()
-    numbers[Votes.LENGTH : _NUM_FACTS] = weight, names_checksum, drawn, num_passes, num_passes**2
+    own = [votes.stop, votes.save, votes.end, weight, names_checksum, drawn, num_passes, num_passes**2, *totals]
+    numbers = np.zeros(_NUM_FACTS + MOST_VALUES)  # the message has the same length whatever a rank passes
+    numbers[: len(own)] = own
     world.all_reduce(numbers, Op.SUM)
-    total_weight, all_names, all_drawn, all_passes, all_squares = numbers[Votes.LENGTH : _NUM_FACTS].tolist()
+    stop, save, end, total_weight, all_names, all_drawn, all_passes, all_squares, *totals = numbers[:length].tolist()
 
     if all_names != names_checksum * world.size:
         raise ModelError(
@@ -133,9 +132,15 @@ def agree_on_step(
     has_read_together = all_passes**2 == all_squares * world.size
     if has_read_together and all_drawn != drawn * world.size:
         raise other_batches_error("the loader or its sampler")
-    totals = dict(zip(names, of_values.tolist(), strict=True))
-    means = {name: totals[name] / total_weight if total_weight else nan for name in values}
-    return AgreedStep(means, Votes.of(numbers[: Votes.LENGTH]), has_read_together)
+    by_name = dict(zip(names, totals, strict=True))
+    means = {name: by_name[name] / total_weight if total_weight else nan for name in values}
+    return AgreedStep(means, Votes(stop > 0, save > 0, end > 0) if stop or save or end else NO_VOTES, has_read_together)
+
+
+@lru_cache(maxsize=64)
+def _sorted_names(names: tuple[str, ...]) -> tuple[list[str], int]:
+    """With their checksum."""
+    return sorted(names), crc32(" ".join(sorted(names)).encode())
 
 
 def meet(mode: ExecutionMode, step: int, votes: Votes) -> tuple[int, Votes]:

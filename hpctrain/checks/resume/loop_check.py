@@ -91,9 +91,17 @@ class LoopCheck(LoopService):
             iterators=[] if loops else self._iterators(),
         )
 
-    @harmless
-    def before_vote(self, read: Sequence[LoaderPass]) -> None:
+    def on_meeting(self) -> None:
         """See `LoopService`."""
+        self._run.services.set_active(self.before_vote, True)
+
+    def before_vote(self, read: Sequence[LoaderPass]) -> None:
+        """Only the first step after the start or after a save is compared."""
+        self._run.services.set_active(self.before_vote, False)
+        self._show_step(read)
+
+    @harmless
+    def _show_step(self, read: Sequence[LoaderPass]) -> None:
         self.check.is_edited = self._loop.arrival.has_new_values
         self._has_stepped = True
         for loader_pass in read:

@@ -110,6 +110,7 @@ class ResumeCheck(Service):
         """`advice`: what to do about a variable that differs. `can_track`: whether that is to track its object."""
         self.run, self._advice, self._can_track = run, advice, can_track
         self.is_on = run.world.rank in ranks
+        run.services.set_active(self.after_step, self.is_on)
         self._key = f"fingerprints_of_rank_{run.world.rank}" if run.world.rank and self.is_on else "fingerprints"
         self.is_edited = False
         self.saved: dict[str, Any] = {}
@@ -178,6 +179,7 @@ class ResumeCheck(Service):
             self.run.code.add_modules()
             self._program = self._program or checksum_of_program()
         self._variables = variables
+        self.run.services.set_active(self.after_step, True)
 
     @harmless
     def record(self, /, *, has_next_step: bool = True, **facts: Any) -> None:
@@ -258,6 +260,7 @@ class ResumeCheck(Service):
             trainings.pop(self._number, None)
         if name := trainings.get(self._number, {}).get("name"):
             self._waiting.append((name, False))
+            self.run.services.set_active(self.after_step, True)
         stored = {"format": FORMAT, "trainings": trainings, "resumes": [*self._resumes], "files": self._saved_code}
         return cast(CheckpointState, {self._key: stored})
 
@@ -280,6 +283,8 @@ class ResumeCheck(Service):
             self._has_stepped = True
             self._compare_files()
         if not (self._waiting or self.saved):
+            if not self._switches.paths:
+                self.run.services.set_active(self.after_step, False)
             return
         record = ended.record
         step = {"batches": self._batches, "learning rate": record.learning_rate, "switches": self._switches.switched()}

@@ -11,6 +11,8 @@ import sys
 import weakref
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from itertools import repeat
+from operator import call
 from typing import Any
 
 from hpctrain.base.user_objects import attributes_of
@@ -28,13 +30,14 @@ class Switches:
                 for weight in attributes_of(value).get("_parameters", {}).values():
                     if type(weight) is torch.nn.Parameter:
                         found.setdefault(id(weight), (path, weight, "requires_grad"))
-        self._paths = [f"{path} .{flag}" for path, _, flag in found.values()]
-        self._places = [(weakref.ref(thing), flag) for _, thing, flag in found.values()]
+        self.paths = [f"{path} .{flag}" for path, _, flag in found.values()]
+        self._references = [weakref.ref(thing) for _, thing, _ in found.values()]
+        self._attributes = [flag for _, _, flag in found.values()]
         self._flags = self._read()
         self._num_changes: Counter[int] = Counter()
 
     def _read(self) -> list[bool | None]:
-        return [getattr(reference(), flag, None) for reference, flag in self._places]
+        return [*map(getattr, map(call, self._references), self._attributes, repeat(None))]
 
     def look(self) -> None:
         """A step has ended."""
@@ -46,11 +49,11 @@ class Switches:
         """Those that have changed once and are still so, by their paths."""
         once = (at for at, number in self._num_changes.items() if number == 1)
         flags = self._read()
-        return {self._paths[at]: bool(flags[at]) for at in once if flags[at] == self._flags[at] is not None}
+        return {self.paths[at]: bool(flags[at]) for at in once if flags[at] == self._flags[at] is not None}
 
     def others_than(self, switched: Mapping[str, bool]) -> Iterator[str]:
         """Yield the paths of which no flag had that value at the last step. The weights of a layer share a path."""
-        present = {*zip(self._paths, self._flags, strict=True)}
+        present = {*zip(self.paths, self._flags, strict=True)}
         for path, flag in switched.items():
             if (path, not flag) in present and (path, flag) not in present:
                 yield path

@@ -64,6 +64,18 @@ class StepChecks:
         """Whether the current step is checked; the same on all ranks."""
         return (self._num_steps + 1).bit_count() == 1
 
+    @property
+    def watches_inputs(self) -> bool:
+        """Whether `on_batch` has work in the current step."""
+        return self._inputs is not None
+
+    def skip_steps(self) -> int:
+        """After `end_step`. Count the steps that need no call: up to that at whose end a checked one begins."""
+        next_checked = 1 << self._num_steps.bit_length()
+        num_skipped = max(next_checked - 2 - self._num_steps, 0)
+        self._num_steps += num_skipped
+        return num_skipped
+
     def watch_draws(self, reader: Any) -> None:
         """Before the first pass of a `SampleReader`. Those that a script makes later are not watched."""
         from hpctrain.checks.samples.repeated_draws import DrawWatcher

@@ -12,3 +12,8 @@ def is_check_due(num_calls: int) -> bool:
     A rehearsal compares all batches.
     """
     return num_calls <= _FIRST_CALLS or num_calls % _INTERVAL == 0 or is_rehearsed()
+
+
+def next_check(num_calls: int) -> int:
+    """The first later call for which `is_check_due`."""
+    return num_calls + 1 if is_check_due(num_calls + 1) else (num_calls // _INTERVAL + 1) * _INTERVAL

@@ -42,7 +42,7 @@ class ScriptDraws:
         self._keeps_common_seed = False  # true in a stored run whose replicas have drawn the same numbers
         self._is_in_loop = self._has_noted = False
         self._has_bare_loop = False  # whether the script makes its steps outside of the run's loops
-        self._pass: object = None  # of a loader, which has opened branches
+        self.open_pass: object = None  # of a loader, which has opened branches
         self._open_at_checkpoint: list[str] = []
         self._seeded_apart: set[str] = set()  # by a resumed script
         self._last_loop: tuple[str, dict[str, Any]] | None = None  # its name, and the states at its end
@@ -62,7 +62,7 @@ class ScriptDraws:
         """A new model may have other replicas."""
         self._optimizer_noise.hook_tracked()
         if self._place.update():
-            self._pass = None
+            self.open_pass = None
             self._close(is_together=True, with_loop=True)
             if self._is_in_loop:
                 self._open(self.seeding.names)
@@ -91,7 +91,7 @@ class ScriptDraws:
             is_exhausted = True
         finally:
             self._is_in_loop = False
-            self._pass = None
+            self.open_pass = None
             self._open_at_checkpoint = []
             self._close(is_together=is_exhausted)
             self._begin_set_up(name, is_repeated=arrival.is_catching_up)
@@ -118,7 +118,7 @@ class ScriptDraws:
                 global_generators()[name].set(states[name])
 
     def _end_set_up(self) -> None:
-        if self._pass is None:
+        if self.open_pass is None:
             self.seeding.look()
         self._keep_states_if_drawn()
 
@@ -133,7 +133,7 @@ class ScriptDraws:
 
     def begin_batch(self, loader_pass: object) -> None:
         """The script gets a batch of this pass."""
-        if self._pass is not None or get_ident() != self._thread:
+        if self.open_pass is not None or get_ident() != self._thread:
             return
         if not self._is_in_loop:
             if not (self._place.has_model or self._run.num_steps or len(self._run.tracked.objects) > 1):
@@ -141,15 +141,15 @@ class ScriptDraws:
             self._end_set_up()
         else:
             self._keep_states_if_drawn()
-        self._pass = loader_pass
+        self.open_pass = loader_pass
         self._open(self.seeding.names)
         if self._common_seed == torch_seed() and not self._keeps_common_seed:
             self._open([*OF_TORCH])
 
     def end_pass(self, loader_pass: object, *, is_together: bool) -> None:
         """`is_together`: whether all ranks are known to be here, because the pass had steps and has run to its end."""
-        if get_ident() == self._thread and (is_together or self._pass is loader_pass):
-            self._pass = None
+        if get_ident() == self._thread and (is_together or self.open_pass is loader_pass):
+            self.open_pass = None
             self._open_at_checkpoint = []
             self._close(is_together=is_together)
 
@@ -189,9 +189,9 @@ class ScriptDraws:
 
     def close(self) -> None:
         """The run ends, perhaps by an exception. Any rank."""
-        if self._is_in_loop or self._pass is not None:
+        if self._is_in_loop or self.open_pass is not None:
             self._is_in_loop = False
-            self._pass = None
+            self.open_pass = None
             self._close(is_together=False)
         self._optimizer_noise.close()
         self.seeding.close()
@@ -251,7 +251,7 @@ class ScriptDraws:
         self._is_in_loop |= self._has_bare_loop
         if self._is_in_loop:
             self._open(self.seeding.names)
-        if self._pass is not None:
+        if self.open_pass is not None:
             self._open(reopened)
 
     def _restore_generator(
@@ -280,7 +280,7 @@ class ScriptDraws:
 
     def _facts_of_earlier_release(self, saved: SavedGenerators) -> dict[str, Any]:
         """Its run goes on with the numbers that it would have drawn."""
-        if not self._is_in_loop and self._pass is None:
+        if not self._is_in_loop and self.open_pass is None:
             self.seeding.look()
         return {
             "format": FORMAT,

@@ -13,12 +13,19 @@ _MOST_BATCHES = 256
 
 
 class BatchWindow:
-    """A use is a mean, a sum or the like. A burst is a series of reads without a use or a step between them."""
+    """A use is a mean, a sum or the like. A burst is a series of reads without a use or a step between them.
+
+    Attributes:
+        size: the number of batches that the script may have. It is the same on all ranks.
+        only: the newest batch, if the script can have no other.
+    """
 
     def __init__(self, *, has_queue: bool) -> None:
         """`has_queue`: whether batches go through an iterator of the script, which passes them on in order."""
         self.has_queue = has_queue
         self.recent: deque[LoadedBatch] = deque(maxlen=_MOST_BATCHES)
+        self.size = 0
+        self.only: LoadedBatch | None = None
         self._first_bursts: list[int] = []
         self._burst = 0
         self._clock = self._num_uses = 0  # when this burst began
@@ -28,7 +35,8 @@ class BatchWindow:
     def add(self, batch: LoadedBatch | None, clock: int, num_uses: int) -> None:
         """The script gets this batch; None at the end of a pass."""
         if clock != self._clock and self._burst:
-            self._first_bursts = [*self._first_bursts, self._burst][:2]
+            if len(self._first_bursts) < 2:
+                self._first_bursts.append(self._burst)
             is_filling = self.has_queue and len(self._first_bursts) == 1
             self._uses_per_batch = (num_uses - self._num_uses) / (1 if is_filling else self._burst)
             self._burst = 0
@@ -37,9 +45,10 @@ class BatchWindow:
         if batch:
             self._burst += 1
             sizes = batch.num_samples, batch.global_size
-            self.recent.append(
-                LoadedBatch(None, *sizes, batch.is_last, places=batch.places, may_be_empty=batch.may_be_empty)
-            )
+            self.recent.append(LoadedBatch(None, *sizes, batch.is_last, None, batch.places, 0, batch.may_be_empty))
+        first, second = [*self._first_bursts, self._burst, self._burst][:2]
+        self.size = self._burst + max(first - max(second, 1), 0)
+        self.only = self.recent[-1] if batch and self.size == 1 else None
 
     def leave_out(self, since: int, clock: int, num_uses: int) -> None:
         """The uses from `since` to `clock` were of another pass, so a queue may still be filling."""
@@ -50,6 +59,7 @@ class BatchWindow:
     def close(self) -> None:
         """The script has no more of these batches."""
         self._is_exhausted, self._uses_per_batch = True, 0.0
+        self.only = None
         self.recent.clear()
 
     @property
@@ -57,18 +67,12 @@ class BatchWindow:
         """Whether the script is known to use batches after it has read later ones."""
         return bool(self._uses_per_batch) and self._first_bursts[0] > 1
 
-    @property
-    def size(self) -> int:
-        """The number of batches that the script may have. It is the same on all ranks."""
-        first, second, *_ = *self._first_bursts, self._burst, self._burst
-        return self._burst + max(first - max(second, 1), 0)
-
     def candidates(self, num_rows: int | None, num_uses: int) -> list[LoadedBatch]:
         """Those that values with this many rows may belong to, oldest first."""
+        if self.only:
+            return [self.only]
         second = [*self._first_bursts, self._burst, self._burst][1]
         size = self.size
-        if size == 1 and not self._is_exhausted:
-            return [self.recent[-1]]
         num_used = int((num_uses - self._num_uses) / (self._uses_per_batch or 1))
         if self._is_exhausted and (not self.is_wide or num_used >= size):
             return []

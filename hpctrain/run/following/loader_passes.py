@@ -28,6 +28,7 @@ class LoaderPasses:
         stepped: those that were active in the last step.
         step_loops: the loops around the steps whose earlier rounds a resumed script leaves out, other than epochs.
         num_uses: the means, sums and the like that the script has computed.
+        clock: the number of those and of the steps.
         has_stepped: whether this start has made a step in this epoch, or since the last loop over epochs.
     """
 
@@ -36,7 +37,7 @@ class LoaderPasses:
         self._stack = stack
         self.active: list[LoaderPass] = []
         self.stepped: list[LoaderPass] = []
-        self.num_uses = self._uses_at_step = self._num_steps = 0
+        self.num_uses = self._uses_at_step = self.clock = 0
         self.has_stepped = False
         self._passes: list[LoaderPass] = []
         self._new: list[LoaderPass] = []  # since the last step
@@ -51,10 +52,6 @@ class LoaderPasses:
     def open_passes(self) -> list[LoaderPass]:
         """Those that have yielded a batch in this start. The ones that drive a loop come first."""
         return sorted((one for one in self.active if one.batch), key=lambda one: not one.feed.drives)
-
-    @property
-    def clock(self) -> int:
-        return self.num_uses + self._num_steps
 
     @property
     def num_finished(self) -> int:
@@ -181,7 +178,7 @@ class LoaderPasses:
         return saved
 
     def add_batch(self, current: LoaderPass, batch: LoadedBatch) -> None:
-        feed, epoch = current.feed, self._position.phase_and_epoch
+        feed, epoch = current.feed, (self._position.phase, self._position.epoch)
         if feed.ahead.is_watching or not self.has_stepped:
             call = self._stack.call()
             feed.headers |= call.headers
@@ -225,7 +222,7 @@ class LoaderPasses:
 
     def end_step(self, step: int) -> dict[LoaderPass, UsedBatches]:
         """Returns the active passes with what the step has used of them."""
-        if self._new or not self.has_stepped or any(one.feed.ahead.is_watching for one in self.active):
+        if self._new or not self.has_stepped or [one for one in self.active if one.feed.ahead.is_watching]:
             self._find_step_loops()
 
         # Count the batches that the step has used.
@@ -247,12 +244,13 @@ class LoaderPasses:
                 self._deactivate(loader_pass)
 
         # Drop what neither later steps nor a resumed script will need.
-        self._forget_inner_passes()
-        for ended in self._just_ended:
-            if all(ended.feed is not other.feed for other in self.active):
-                ended.feed.release()
-        self._just_ended = []
-        self._num_steps += 1
+        if self._new or self._just_ended:
+            self._forget_inner_passes()
+            for ended in self._just_ended:
+                if all(ended.feed is not other.feed for other in self.active):
+                    ended.feed.release()
+            self._just_ended = []
+        self.clock += 1
         self._uses_at_step = self.num_uses
         self.has_stepped = True
         return used

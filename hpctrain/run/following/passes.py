@@ -82,6 +82,7 @@ class Feed:
         ends_with_epoch: whether each epoch has a new one; None until the next epoch shows that.
         marks: for its last batches the pass, and what that was before: its number of batches, and its state.
         num_read: since the last step.
+        samples_read: in those batches, of all ranks and of this one.
         num_left: the batches that it had read at the last step, and that no step has used.
     """
 
@@ -100,15 +101,8 @@ class Feed:
     marks: deque[tuple[LoaderPass, int, Any]] = field(default_factory=lambda: deque(maxlen=MOST_AHEAD))
     num_read: int = 0
     num_left: int = 0
-    _samples_read: tuple[int, int] = (0, 0)
+    samples_read: tuple[int, int] = (0, 0)
     _num_per_step: int = 1
-
-    def add(self, current: LoaderPass, batch: LoadedBatch) -> None:
-        # Only a sampler's state is a function. That of any batch also has the state in which the pass began.
-        state = batch.state if callable(batch.state) and not current.num_batches else current.state
-        self.marks.append((current, current.num_batches, state))
-        self.num_read += 1
-        self._samples_read = (self._samples_read[0] + batch.global_size, self._samples_read[1] + batch.num_samples)
 
     @property
     def num_unused(self) -> int:
@@ -129,13 +123,13 @@ class Feed:
             self.num_left = max(num_waiting - self._num_per_step, 0)
 
         # The step has used the others.
-        used = UsedBatches(self.num_read, *self._samples_read)
+        used = UsedBatches(self.num_read, *self.samples_read)
         if self.num_left or num_waiting > self.num_read:
             batches = [*reversed(self.window.recent)][self.num_left : num_waiting]
             num_samples = sum(batch.global_size for batch in batches)
             used = UsedBatches(len(batches), num_samples, sum(batch.num_samples for batch in batches))
 
-        self.num_read, self._samples_read = 0, (0, 0)
+        self.num_read, self.samples_read = 0, (0, 0)
         while not ahead.is_watching and len(self.marks) > self.num_left:
             self.marks.popleft()  # the state of a stream may be large
         return used
@@ -180,7 +174,12 @@ class LoaderPass:
 
     def advance(self, batch: LoadedBatch) -> None:
         """The script gets this batch."""
-        self.feed.add(self, batch)
+        feed = self.feed
+        # Only a sampler's state is a function. That of any batch also has the state in which the pass began.
+        state = batch.state if callable(batch.state) and not self.num_batches else self.state
+        feed.marks.append((self, self.num_batches, state))
+        feed.num_read += 1
+        feed.samples_read = (feed.samples_read[0] + batch.global_size, feed.samples_read[1] + batch.num_samples)
         self.batch, self.state = batch, batch.state
         self.num_batches += 1
 

@@ -28,22 +28,16 @@ class ReadAhead:
         in_iterator: the number that an iterator between loader and loop holds back.
         is_known: False if the next steps must show those numbers.
         is_irregular: whether the script may as well have dropped these batches.
+        count: the batches that a step leaves for later ones.
+        is_watching: whether it still needs `add_read` and `add_step`.
     """
 
     def __init__(self) -> None:
-        self.before_loop = self.after_step = self.in_iterator = 0
-        self.is_known = True
+        self.before_loop = self.after_step = self.in_iterator = self.count = 0
+        self.is_known = self.is_watching = True
         self.is_irregular = False
         self._reads: list[tuple[ScriptCall, int]] = []
         self._num_steps = 0
-
-    @property
-    def count(self) -> int:
-        return self.before_loop - self.after_step + self.in_iterator
-
-    @property
-    def is_watching(self) -> bool:
-        return self._num_steps < _STEPS_TO_WATCH
 
     def add_read(self, call: ScriptCall, clock: int) -> None:
         """The `clock` advances with each step, and each mean or sum over a batch."""
@@ -51,7 +45,7 @@ class ReadAhead:
             self._reads.append((call, clock))
 
     def stop_watching(self) -> None:
-        self._num_steps = _STEPS_TO_WATCH
+        self.is_watching = False
         self._reads = []
         self.is_known = True
 
@@ -73,7 +67,8 @@ class ReadAhead:
 
         if self._num_steps == 1 and self.before_loop and step.goes_on_in(loops):
             self.is_known = False
-        if not self.is_watching or (inside and self.is_known and not self.in_iterator):
+        self.count = self.before_loop - self.after_step + self.in_iterator
+        if self._num_steps >= _STEPS_TO_WATCH or (inside and self.is_known and not self.in_iterator):
             self.stop_watching()
 
     def _compare_requests(self, reads: list[tuple[ScriptCall, int]], loops: Collection[SourceLoop]) -> None:

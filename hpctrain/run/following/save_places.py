@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 
 from hpctrain.base.notes import warning
 from hpctrain.run.following.loader_passes import LoaderPasses
-from hpctrain.run.following.passes import LoaderPass, UsedBatches
+from hpctrain.run.following.passes import Feed, LoaderPass, UsedBatches
 from hpctrain.run.following.read_ahead import MOST_AHEAD
 from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
 from hpctrain.run.following.source_loops import SourceLoop
@@ -72,9 +72,10 @@ class SavePlaces:
         self._step_seconds = 0.0 if is_first_of_section else seconds  # the first includes starting workers
         if is_first_of_section:
             self._num_with_new_batch = 0
-        if self._loops_over_loaders():
-            self._count_rounds(used)
-        elif any(batches.num_batches for batches in used.values()):
+        with_new_batch = [loader_pass.feed for loader_pass, batches in used.items() if batches.num_batches]
+        if loops := self._loops_over_loaders():
+            self._count_rounds(loops, with_new_batch)
+        elif with_new_batch:
             self._num_with_new_batch += 1
         elif used:
             self._repeating_steps.add(self._stack.call())
@@ -83,13 +84,9 @@ class SavePlaces:
             if around and around[-1].begins_again and not self._driven() & {*around}:
                 self._repeated = (self._position.phase, around[-1])
 
-    def _count_rounds(self, used: Mapping[LoaderPass, UsedBatches]) -> None:
-        with_new_batch: set[SourceLoop] = set()
-        for loader_pass, batches in used.items():
-            if batches.num_batches:
-                with_new_batch |= loader_pass.feed.headers
-        for loop in self._loops_over_loaders():
-            if loop in with_new_batch:
+    def _count_rounds(self, loops: set[SourceLoop], with_new_batch: list[Feed]) -> None:
+        for loop in loops:
+            if [feed for feed in with_new_batch if loop in feed.headers]:
                 self._num_rounds[loop] += 1
                 if loop in self._steps_in_round:
                     self._round_sizes[loop].add(self._steps_in_round[loop])

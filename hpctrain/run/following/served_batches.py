@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any
 
 from hpctrain.base.notes import warning
@@ -11,7 +10,7 @@ from hpctrain.errors import ModelError
 from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.following.loader_passes import LoaderPasses
-from hpctrain.run.following.passes import Feed, LoaderPass
+from hpctrain.run.following.passes import Feed
 from hpctrain.run.loading.batch_source import LoadedBatch
 
 
@@ -32,20 +31,16 @@ class ServedBatches:
         self._feeds: list[Feed] = []  # those that were read since the use before the last
         self._clock = -1
 
-    @contextmanager
-    def serving(self, current: LoaderPass) -> Iterator[None]:
-        """Context in which the script has the newest batch of a pass."""
-        batch, feed = current.batch, current.feed
-        assert batch
-        earlier = self._feeds if self._clock == self._passes.clock else []
-        self._feeds = [*(other for other in earlier if other is not feed and self._of_feed(other, None)), feed]
+    def serve(self, feed: Feed) -> None:
+        """The script gets the newest batch of this feed."""
+        earlier = self._feeds if self._clock == self._passes.clock else ()
+        self._feeds = [other for other in earlier if other is not feed and self._of_feed(other, None)]
+        self._feeds.append(feed)
         self._clock = self._passes.clock
         self.tell_models()
-        if not batch.is_filler:
-            yield
-            return
-        self.is_filler_handled = False
-        yield
+
+    def check_filler(self, batch: LoadedBatch, feed: Feed) -> None:
+        """The script is done with this filler: warn if it has counted it as a sample."""
         if not (self.is_filler_handled or self._has_warned or feed.window.is_wide):
             self._has_warned = True
             self._warn(
@@ -58,10 +53,13 @@ class ServedBatches:
 
     def tell_models(self) -> None:
         """Their layers must know of a filler before the forward pass."""
-        newest = [batch for feed in self._feeds for batch in self._of_feed(feed, None)[-1:]]
-        is_filler = any(not batch.num_samples for batch in newest)
+        is_filler = False
+        for feed in self._feeds:
+            newest = feed.window.only or next(reversed(self._of_feed(feed, None)), None)
+            is_filler |= newest is not None and not newest.num_samples
         for synchronizer in self._synchronizers():
-            synchronizer.note_filler(is_filler=is_filler)
+            if synchronizer.has_filler != is_filler:
+                synchronizer.note_filler(is_filler=is_filler)
             synchronizer.is_filler = self._is_filler
 
     def close(self) -> None:
@@ -77,12 +75,19 @@ class ServedBatches:
 
     def batch_of(self, values: Any, feed: Feed | None) -> LoadedBatch | None:
         """The batch that these values are of, if any. Raises ModelError if it is not clear whether that is a filler."""
+        feeds = [feed] if feed else self._feeds
+        batch = (feeds[0].window.only if len(feeds) == 1 else None) or self._choose(values, feed)
+        self._passes.num_uses += 1
+        self._passes.clock += 1
+        self.is_filler_handled = True
+        return batch
+
+    def _choose(self, values: Any, feed: Feed | None) -> LoadedBatch | None:
+        """For a script that may have no batch, or several."""
         num_rows = next(iter(getattr(values, "shape", ())), None)
         by_feed = [batches for one in ([feed] if feed else self._feeds) if (batches := self._of_feed(one, num_rows))]
         if not (by_feed or feed):
             by_feed = [self._of_feed(one.feed, num_rows) for one in self._passes.open_passes[:1]]
-        self._passes.num_uses += 1
-        self.is_filler_handled = True
         batches = [batch for some in by_feed for batch in some]
         batches = [batch for batch in batches if batch.num_rows == num_rows] or batches
         if not any(batch.is_filler for batch in batches):

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Sequence
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import tee
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
@@ -31,7 +31,7 @@ class Replica:
         return samples[self.number :: self.count] if self.number < self.count else samples[:0]
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class LoadedBatch:
     """This rank's part of a global batch.
 
@@ -151,17 +151,22 @@ class IndexedSource:
         order = epoch_order(length, self.seed, epoch, self.order) if self.shuffle else RowRange(0, length)
         num_fillers = 1 if self.reader.needs_filler else 0
 
-        def part(number: int) -> tuple[SampleRequest, int, int, list[int] | None]:
-            batch = batch_of(length, self.batch_size, number)
-            if self.costs:
-                places = self.costs.places(batch, replica.number, replica.count, order)
-                ids = order[batch.start + np.array(places or [0] * num_fillers, np.int64)]
-                return SampleRequest([ids], epoch), len(places), len(batch), places
-            own = replica.part(batch)
-            return SampleRequest([ids_at(order, own or batch[:num_fillers])], epoch), len(own), len(batch), None
+        waiting: deque[tuple[int, int, list[int] | None]] = deque()  # the sizes of requests, which workers read ahead
 
-        ahead, current = tee(map(part, numbers))  # workers read ahead
-        results = self.reader.read((request for request, *_ in ahead), (epoch, start, replica.number))
-        for number, (_, num_own, global_size, places), (data,) in zip(numbers, current, results, strict=True):
-            is_last = number == numbers[-1]
-            yield LoadedBatch(data, num_own, global_size, is_last, state, places, change, may_be_empty=not num_fillers)
+        def requests() -> Iterator[SampleRequest]:
+            for number in numbers:
+                batch = batch_of(length, self.batch_size, number)
+                if self.costs:
+                    places = self.costs.places(batch, replica.number, replica.count, order)
+                    ids = order[batch.start + np.array(places or [0] * num_fillers, np.int64)]
+                    waiting.append((len(places), len(batch), places))
+                else:
+                    own = replica.part(batch)
+                    ids = ids_at(order, own or batch[:num_fillers])
+                    waiting.append((len(own), len(batch), None))
+                yield SampleRequest([ids], epoch)
+
+        results = self.reader.read(requests(), (epoch, start, replica.number))
+        for number, (data,) in zip(numbers, results, strict=True):
+            num_own, global_size, places = waiting.popleft()
+            yield LoadedBatch(data, num_own, global_size, number == numbers[-1], state, places, change, not num_fillers)

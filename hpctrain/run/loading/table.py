@@ -10,6 +10,8 @@ from collections.abc import Generator, Iterable, Sequence
 from numbers import Integral
 from typing import Any
 
+import numpy as np
+
 from hpctrain.arrays.library import namespace_of, package_of
 from hpctrain.data.order import Indices
 from hpctrain.errors import DataError
@@ -65,9 +67,10 @@ class ArrayTable:
         return max(lengths.values())
 
     def __getitem__(self, ids: Indices | int) -> Any:
-        if isinstance(self.columns, dict):
-            return {name: take_rows(array, ids) for name, array in self.columns.items()}
-        return self._make_tuple([take_rows(array, ids) for array in self.columns])
+        is_named = isinstance(self.columns, dict)
+        arrays = self.columns.values() if is_named else self.columns
+        rows = [array[ids] if isinstance(array, np.ndarray) else take_rows(array, ids) for array in arrays]
+        return dict(zip(self.columns, rows, strict=True)) if is_named else self._make_tuple(rows)
 
 
 class TableReader:

@@ -100,6 +100,7 @@ class CheckpointSaver:
         note: shows a message.
         saved_step: the step of the newest one that is published; -1 before the first.
         is_due: whether ranks have agreed on a checkpoint.
+        wants_snapshot: whether they have agreed on a snapshot, which waits for `is_snapshot_due`.
         is_from_snapshot: whether the run continues from a step that is not in the storage.
     """
 
@@ -111,6 +112,7 @@ class CheckpointSaver:
     note: Callable[[str], None] = lambda message: None
     saved_step: int = field(default=-1, init=False)
     is_due: bool = field(default=False, init=False)
+    wants_snapshot: bool = field(default=False, init=False)
     is_from_snapshot: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
@@ -124,7 +126,7 @@ class CheckpointSaver:
         self._memory: NodeSnapshots | None = None
         self._snapshot_costs: deque[float] = deque(maxlen=3)
         self._added_cost = 0.0
-        self._is_wanted = self._is_snapshot_due = self._is_of_other_run = self._has_skipped = False
+        self._is_wanted = self.wants_snapshot = self._is_of_other_run = self._has_skipped = False
 
     def description(self) -> str:
         """For the header. Any rank."""
@@ -185,7 +187,7 @@ class CheckpointSaver:
         """Make no snapshots, and save nothing in the background: checkpoints get files that are written apart."""
         self.end()
         self._memory, self._snapshot_interval = None, SaveInterval()
-        self._in_background = self._is_snapshot_due = False
+        self._in_background = self.wants_snapshot = False
 
     def add_cost(self, seconds: float) -> None:
         """Preparing the next checkpoint or snapshot took so long, which counts for the interval after it. Any rank."""
@@ -204,7 +206,7 @@ class CheckpointSaver:
         return (
             is_wanted and not self._is_wanted,
             now >= self._interval.due_at and not (self.is_due or self._in_flight),
-            now >= self._snapshot_interval.due_at and not self._is_snapshot_due,
+            now >= self._snapshot_interval.due_at and not self.wants_snapshot,
             self._in_flight is not None and self._in_flight.has_news,
         )
 
@@ -218,14 +220,14 @@ class CheckpointSaver:
         news_of_all, progress = zip(*self.comm.gather_objects(own), strict=True)
         wanted, by_time, snapshot, news = map(any, zip(*news_of_all, strict=True))
         self._is_wanted |= wanted
-        self._is_snapshot_due |= snapshot
+        self.wants_snapshot |= snapshot
         self.is_due |= wanted or by_time or (snapshot and self._is_of_other_run)
         if news:
             self._go_on(lambda save: save.advance(progress))
 
     def is_snapshot_due(self, step: int) -> bool:
         """Never before the run has a checkpoint to fall back on, if it began with that of another run. Any rank."""
-        return self._is_snapshot_due and not self._is_of_other_run and step > max(self.saved_step, 0)
+        return self.wants_snapshot and not self._is_of_other_run and step > max(self.saved_step, 0)
 
     # Saves
 
@@ -289,7 +291,7 @@ class CheckpointSaver:
     def save_snapshot(self, step: int, collect: Callable[[], tuple[Mapping[str, Any], Snapshots]]) -> bool:
         """Save the result of `collect` in the memory of the nodes. Returns whether that was possible."""
         assert self._memory, "none is due"
-        self._is_snapshot_due = False
+        self.wants_snapshot = False
         self._snapshot_interval.restart(self._added_cost)
         self._added_cost = 0.0
         state, snapshots = collect()

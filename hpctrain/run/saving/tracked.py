@@ -67,6 +67,7 @@ class TrackedState:
         self.objects: dict[str, Any] = {}
         self.constants: Collection[str] = ()
         self._models: dict[str, TrackedModel] = {}
+        self.num_changes = 0  # of `_models`
         self.generators: TrackedGenerators | None = None
         self.metrics: TrackedMetrics | None = None
         self._not_finite: dict[str, set[str]] = {}  # of each object that is not distributed, when it was tracked
@@ -124,6 +125,7 @@ class TrackedState:
             self._models.pop(name, None)
             if model := tracked_model(thing):
                 self._models[name] = model
+            self.num_changes += 1
         for name in sorted(named, key=lambda name: name not in self._models):  # a scheduler after its optimizer
             if self._is_part_of_model(name):
                 continue

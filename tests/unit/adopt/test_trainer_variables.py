@@ -11,6 +11,7 @@ import test_outside_state as cases
 
 from hpctrain.adopt.torch_trainer_variables import trainer_variables
 from hpctrain.checks.resume.resume_check import ResumeCheck
+from hpctrain.run.service import Services
 from hpctrain.run_dir.code_record import CodeRecord
 from hpctrain.run_dir.run_dir import RunDir
 
@@ -31,7 +32,7 @@ def differences(folder, hooks, step):
         start = cases.Start(hooks)
         run = SimpleNamespace(checkpoint=checkpoint, run_dir=RunDir(folder), note=notes.append, num_steps=step)
         vars(run).update(world=SimpleNamespace(rank=0, size=1), saver=start.run.saver)
-        vars(run).update(info=None, privacy=None, is_adopted=True, code=CodeRecord())
+        vars(run).update(services=Services(), info=None, privacy=None, is_adopted=True, code=CodeRecord())
         check = ResumeCheck(run, "")
         roots = {"callback": start.hooks}
         check.begin(lambda start=start, roots=roots: trainer_variables(start.model, roots, [start.optimizer]))
@@ -40,7 +41,7 @@ def differences(folder, hooks, step):
             start.outside.load(saved["outside"], "cpu", same_batches=True)
             check.arrive()
         start.train(steps)
-        check.after_step(SimpleNamespace(loss=0.0, learning_rate=0.1), None)
+        check.after_step(SimpleNamespace(record=SimpleNamespace(loss=0.0, learning_rate=0.1)), None)
         check.record()
         saved, checkpoint = start.save(), SimpleNamespace(step=step, state=json.loads(json.dumps(check.state())))
     assert check.is_on, notes
