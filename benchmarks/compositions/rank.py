@@ -28,7 +28,7 @@ from hpctrain.layout.blocks import blocks
 from hpctrain.run.votes import Votes
 from hpctrain.train.build_trainer import build_trainer
 from hpctrain.train.run import run_of
-from hpctrain.train.step import train_step
+from hpctrain.train.step import JobStep
 
 STATES = {
     "replicated": ["parallel.gradient_sync=replicated"],
@@ -126,9 +126,10 @@ def train(world: World, text: Path, overrides: Sequence[str]) -> Trained:
     job = load_job(None, [*JOB, order, f"data.path={text}", *overrides])
     trainer = build_trainer(job, run_of(job, world))
     synchronizer, losses, norms = trainer.synchronizer, [], []
+    step = JobStep(trainer.engine, synchronizer, trainer.timer)
     with closing(trainer.train_loader.epoch(0)) as batches:
         for batch in islice(batches, STEPS):
-            agreed = train_step(trainer.engine, synchronizer, batch, job.optimizer.lr, trainer.timer, Votes())
+            agreed = step.run(batch, job.optimizer.lr, Votes())
             losses.append(agreed.sums.means()["loss"])
             norms.append(synchronizer.gradient_norm)
     with synchronizer.state.consensus():

@@ -38,7 +38,7 @@ from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.votes import Votes
 from hpctrain.train.engines.build_loss import build_loss
 from hpctrain.train.engines.torch_engine import TorchEngine
-from hpctrain.train.step import train_step
+from hpctrain.train.step import JobStep
 
 MODELS: Mapping[str, tuple[Model, tuple[int, ...], int, int]] = {
     "gpt": (Model(kind="transformer", layers=6, width=384, heads=8), (128,), 256, 8),
@@ -146,7 +146,8 @@ def ours(model: str) -> Step:
     )
     inputs, targets = batch_of(model)
     batch, timer = Batch(inputs, targets, np.arange(len(inputs)), len(inputs), 0, 0), StepTimer(group.traffic)
-    return lambda: train_step(engine, synchronizer, batch, 0.01, timer, Votes()).sums.means()["loss"]
+    step = JobStep(engine, synchronizer, timer)
+    return lambda: step.run(batch, 0.01, Votes()).sums.means()["loss"]
 
 
 def _loop(model: str, module: torch.nn.Module, given: torch.optim.Optimizer | None = None) -> Step:

@@ -15,8 +15,10 @@ if TYPE_CHECKING:
 
 def to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
     """The same as `tensor.to(device)`, through pinned memory, which torch keeps until the GPU has read it."""
+    if device.type != "cuda" or not tensor.is_cpu:
+        return tensor.to(device)
     torch = namespace_of(tensor)
-    if device.type != "cuda" or not tensor.is_cpu or tensor.layout != torch.strided or tensor.is_nested:
+    if tensor.layout != torch.strided or tensor.is_nested:
         return tensor.to(device)
     if not tensor.is_pinned():
         tensor = torch.empty_like(tensor, pin_memory=True).copy_(tensor)  # pin_memory() refuses expanded tensors
@@ -36,7 +38,7 @@ def as_scalar(value: Any) -> Any:
     """A number, or an array with one, as a float; on a GPU it stays there, as a 0-D float64 array."""
     if type(value) is float:
         return value
-    if gpu_arrays_of(value) is None:
+    if isinstance(value, np.generic) or getattr(value, "is_cpu", False) or gpu_arrays_of(value) is None:
         return float(value.item() if hasattr(value, "item") else value)
     return (value.detach().double() if package_of(value) == "torch" else value.astype("float64", copy=False)).reshape(
         ()
@@ -45,7 +47,7 @@ def as_scalar(value: Any) -> Any:
 
 def read_scalars(values: Iterable[Any]) -> list[float]:
     """Numbers, or arrays with one each, as floats. The host waits once for all that are on a GPU."""
-    scalars = [*map(as_scalar, values)]
+    scalars = [value if type(value) is float else as_scalar(value) for value in values]
     places: dict[tuple[str, int], list[int]] = {}  # by library and GPU
     for place, scalar in enumerate(scalars):
         if type(scalar) is not float and (arrays := gpu_arrays_of(scalar)):

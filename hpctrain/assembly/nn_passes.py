@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Any
 
 from hpctrain.arrays.nest import map_arrays
@@ -51,7 +52,7 @@ class NnChunks:
         `domain`: the part of each batch that the model takes and returns.
         """
         self.model = model
-        self._xp, self._loss, self._domain = xp, loss, domain
+        self._xp, self._loss, self._domain, self._share = xp, loss, domain, domain.share
         self._chunks = chunks or {0: model}
         self._experts = [module for module in model.modules() if isinstance(module, Experts)]
         self._dropouts = [module for module in model.modules() if isinstance(module, Dropout)]
@@ -59,7 +60,7 @@ class NnChunks:
 
     def forward(self, batch: Batch, chunk: int = 0, inputs: Any = None) -> NnPass:
         """Dropout and noise are keyed by sample."""
-        ids = batch.ids[self._domain.samples(len(batch))]
+        ids = batch.ids[self._domain.samples(len(batch))] if self._domain.size > 1 else batch.ids
         for dropout in self._dropouts:
             dropout.key(batch.epoch, ids)
         if inputs is None:
@@ -78,14 +79,17 @@ class NnChunks:
 
     def loss(self, forward_pass: NnPass) -> Sequence[Any]:
         """Also computes its gradient."""
-        self._loss.check_targets(forward_pass.batch.targets)
-        own = self._domain.samples(len(forward_pass.batch))
-        targets = map_arrays(forward_pass.batch.targets, lambda array: self._xp.asarray(array[own]))
+        targets = forward_pass.batch.targets
+        if self._loss.check_targets:
+            self._loss.check_targets(targets)
+        if self._domain.size > 1:
+            targets = map_arrays(targets, itemgetter(self._domain.samples(len(forward_pass.batch))))
+        targets = map_arrays(targets, self._xp.asarray)
         loss, forward_pass.loss_gradient, *others = self._loss.function(self._xp, forward_pass.outputs, targets)
         sums = [loss, *others][: len(self._loss.metrics)]
-        if self._domain.share != 1:
-            forward_pass.loss_gradient *= self._domain.share
-            sums = [metric * self._domain.share for metric in sums]
+        if self._share != 1:
+            forward_pass.loss_gradient *= self._share
+            sums = [metric * self._share for metric in sums]
         dropped = [sum(layer.dropped for layer in self._experts) / len(self._experts)] if self._experts else []
         return [*sums, *dropped]
 

@@ -96,9 +96,12 @@ class TorchChunks:
 
     Attributes:
         loss_fn: is called with the outputs of the last chunk, and the targets of the same samples.
+        needs_batch_graph: whether gradients pass through the graph that has computed the tensors of a batch. A backward
+            pass then keeps that graph if the batch is computed again.
+        repeats_batch: whether all batches are, as in a trial that times several steps with one batch.
     """
 
-    joins_samples = False
+    joins_samples = needs_batch_graph = repeats_batch = False
 
     def __init__(
         self,
@@ -119,7 +122,8 @@ class TorchChunks:
         self._weight_gradients: WeightGradients | None = None if stage is None else stage.weight_gradients
         self._num_sums = len(loss.metrics)
         self._chunks = chunks
-        self._domain = domain
+        self._domain, self._share = domain, domain.share
+        self._keyed_ids: torch.Tensor | None = None  # those of the pass for which the dropout layers have their keys
         self._torch_device = next(model.parameters()).device
         self._dropouts = [module for module in model.modules() if isinstance(module, KeyedDropout)]
 
@@ -135,10 +139,15 @@ class TorchChunks:
         for dropout in self._dropouts:
             dropout.key(batch.epoch, ids)
 
+    def _key_again(self, forward_pass: TorchPass) -> None:
+        self._key_dropout(forward_pass.batch, forward_pass.ids)
+        self._keyed_ids = forward_pass.ids
+
     def forward(self, batch: Batch, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
         """Dropout and noise are keyed by sample."""
-        ids = torch.from_numpy(batch.ids[self._domain.keyed(len(batch))])
+        ids = torch.from_numpy(batch.ids[self._domain.keyed(len(batch))] if self._domain.size > 1 else batch.ids)
         self._key_dropout(batch, ids)
+        self._keyed_ids = ids
         compute = self._chunks[chunk]
         if self._stage is not None:
             self._stage.begin(chunk, self._model_inputs(batch))
@@ -150,14 +159,16 @@ class TorchChunks:
     def loss(self, forward_pass: TorchPass) -> Sequence[torch.Tensor | float]:
         """Returns tensors: on a GPU, backward starts without waiting for them."""
         batch, outputs = forward_pass.batch, forward_pass.result
-        own = self._domain.samples(len(batch))
-        if own.start == own.stop:  # other ranks have the samples, and wait for this one in the backward pass
-            forward_pass.result = sum(output.sum() for output in tensors_in(outputs))
-            return [0.0] * self._num_sums
-        targets = map_arrays(batch.targets, itemgetter(own), batch.is_array)
+        targets = batch.targets
+        if self._domain.size > 1:
+            own = self._domain.samples(len(batch))
+            if own.start == own.stop:  # other ranks have the samples, and wait for this one in the backward pass
+                forward_pass.result = sum(output.sum() for output in tensors_in(outputs))
+                return [0.0] * self._num_sums
+            targets = map_arrays(targets, itemgetter(own), batch.is_array)
         loss, *others = self.loss_fn(*self._loss_arguments(outputs, targets))
-        if (share := self._domain.share) < 1:
-            loss, *others = (total * share for total in (loss, *others))
+        if self._share < 1:
+            loss, *others = (total * self._share for total in (loss, *others))
         forward_pass.result = loss
         return loss.detach(), *others
 
@@ -167,14 +178,11 @@ class TorchChunks:
 
     def backward(self, forward_pass: TorchPass, gradient: Any, is_last: bool = True) -> Any:
         """Uses autograd."""
-        self._add_in_place(not is_last)
-        if self._retains_graph(forward_pass.batch):
+        if self._weight_gradients:
+            self._weight_gradients.add_in_place = not is_last
+        if self.needs_batch_graph and (forward_pass.batch.is_placeholder or self.repeats_batch):
             return self._backward(forward_pass, gradient, partial(torch.autograd.backward, retain_graph=True))
         return self._backward(forward_pass, gradient, torch.autograd.backward)
-
-    def _retains_graph(self, batch: Batch) -> bool:
-        """Whether later passes need the graph that has computed the tensors of this batch."""
-        return False
 
     def prepare_backward(self, num_passes: int, in_halves: bool) -> None:
         """From now on large layers, with halves all layers, compute the gradients of their weights themselves."""
@@ -183,10 +191,6 @@ class TorchChunks:
         if num_passes > 1 or in_halves:
             refuse_training(self.model, "it is divided into micro-batches: use training.accumulate=1, or GroupNorm")
             self._weight_gradients = WeightGradients(self.model, in_halves)
-
-    def _add_in_place(self, may: bool) -> None:
-        if self._weight_gradients:
-            self._weight_gradients.add_in_place = may
 
     def backward_input(self, forward_pass: TorchPass, gradient: Any) -> Any:
         """The layers save the data for the second half."""
@@ -199,7 +203,8 @@ class TorchChunks:
 
     def backward_weight(self, forward_pass: TorchPass, is_last: bool = True) -> None:
         """Uses the saved data."""
-        self._add_in_place(not is_last)
+        if self._weight_gradients:
+            self._weight_gradients.add_in_place = not is_last
         if forward_pass.weight_half is not None:
             forward_pass.weight_half.backward()
 
@@ -208,7 +213,8 @@ class TorchChunks:
 
         In a job, raises ModelError if the previous chunks would get no gradient.
         """
-        self._key_dropout(forward_pass.batch, forward_pass.ids)
+        if forward_pass.ids is not self._keyed_ids:
+            self._key_again(forward_pass)
         if gradient is not None and not isinstance(gradient, torch.Tensor):
             if not forward_pass.result.requires_grad:
                 raise ModelError(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from operator import itemgetter
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 
@@ -53,6 +53,12 @@ class Batch:
         """The number of micro-batches in which it was read, and is evaluated."""
         return 1
 
+    def changed(self, **fields: Any) -> Self:
+        """`dataclasses.replace` in a fifth of the time, which counts in a small step."""
+        batch = object.__new__(type(self))
+        vars(batch).update(vars(self), **fields)
+        return batch
+
     def placeholder(self, length: int = 2) -> Batch:
         """Zeros in place of samples, with the same shapes: for a pass that is made only because other ranks need it."""
 
@@ -64,6 +70,8 @@ class Batch:
 
     def split(self, parts: int) -> list[Batch]:
         """Divide into `parts` micro-batches of contiguous samples; some may be empty. `global_size` does not change."""
+        if parts == 1 and isinstance(self.inputs, np.ndarray):  # user code may change a container, so it gets a copy
+            return [self]
         return [self._map(itemgetter(cut)) for cut in blocks(len(self), parts)]
 
     def _map(self, change: Callable[[Any], Any]) -> Batch:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from itertools import accumulate, islice, pairwise
+from math import prod
 from typing import Any, Protocol, Self, cast
 
 import numpy as np
@@ -33,6 +35,7 @@ from hpctrain.errors import DataError, HpctrainError, StoreUnavailableError
 from hpctrain.layout.blocks import block, proportional_blocks
 
 _BATCHES_AT_ONCE = 32  # finding the ids of one batch in lanes takes hundreds of calls, whatever its size
+_VALUES_AT_ONCE = 2**16  # small batches that are read together still fit into the cache of a core
 
 
 @dataclass(frozen=True)
@@ -97,7 +100,8 @@ class Loader:
         drop_last: bool = False,
         defer_errors: bool = False,
         order: SampleOrder = "auto",
-        reads_in_turn: Callable[[], bool] = lambda: False,
+        is_in_memory: Callable[[], bool] = lambda: False,
+        has_free_core: bool = True,
     ) -> None:
         """Batches of `batch_size` samples over all ranks; `prefetch` of them are prepared in advance (0: none).
 
@@ -105,12 +109,13 @@ class Loader:
         rank. More blocks need data that every rank can read.
 
         `defer_errors`: a batch that cannot be read raises nothing; it and all later ones are an `UnreadBatch`.
-        `reads_in_turn`: says before each pass whether a thread would only take time from the steps.
+        `is_in_memory`: says before each pass whether a batch is only a gather. Small batches are then read together,
+        and unless the rank `has_free_core`, without a thread, which would only take time from the steps.
         """
         if drop_last and len(dataset) < batch_size:
             raise DataError(f"data.drop_last leaves no batch of {batch_size:,} in {len(dataset):,} samples: omit it")
         self.drop_last = drop_last
-        self._reads_in_turn = reads_in_turn
+        self._is_in_memory, self._has_free_core = is_in_memory, has_free_core
         self.error: HpctrainError | None = None
         self.draw: DrawBatch | None = None
         self._order: SampleOrder = order
@@ -230,7 +235,7 @@ class Loader:
             yield BatchPlace(ids[cuts[index] : cuts[index + 1]], len(range(index, len(self._dataset), count)), 0, index)
 
     def _epoch(self, number: int, start: int, stop: int | None) -> Iterator[BatchPlace]:
-        length, share, order = len(self._dataset), self._share, self._order_of(number)
+        length, share, order = len(self._dataset), cache(self._share), self._order_of(number)
         for index in range(self.batches_per_epoch)[start:stop]:
             key = number
             if self.draw:
@@ -263,7 +268,31 @@ class Loader:
         return slice(cuts[0].start, cuts[-1].stop) if cuts else slice(0, 0)
 
     def _read_all(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
-        return ahead(map(self._read, places), 0 if self._reads_in_turn() else self._prefetch)
+        is_in_memory = self._is_in_memory()
+        depth = self._prefetch if self._has_free_core or not is_in_memory else 0
+        if is_in_memory and not (self._defer_errors or self.draw):  # an error and a draw belong to one step
+            return _flattened(ahead(self._read_together(places), depth))
+        return ahead(map(self._read, places), depth)
+
+    def _read_together(self, places: Iterator[BatchPlace]) -> Iterator[list[Batch]]:
+        """Lists of batches, each from one gather. A thread that hands over each small batch would halt the steps."""
+        dataset = cast(Dataset, self._dataset)
+        num_values = self.full_batch()[0] * (prod(dataset.sample_shape) + dataset.num_outputs)
+        length = min(max(_VALUES_AT_ONCE // max(num_values, 1), 1), _BATCHES_AT_ONCE)
+        # The address of the inputs may change the rounding of a product. Engines for torch and GPUs align them.
+        needs_copies = dataset.allocate is np.empty and not dataset.left_to_device
+        while group := [*islice(places, length)]:
+            if len(group) == 1 or group[0].read:
+                yield [*map(self._read, group)]
+                continue
+            read = self._read(replace(group[0], ids=np.concatenate([place.ids for place in group])))
+            batches, start = [], 0
+            for place in group:
+                cut = slice(start, start + len(place.ids))
+                inputs = read.inputs[cut].copy("K") if needs_copies else read.inputs[cut]
+                batches.append(Batch(inputs, read.targets[cut], place.ids, place.global_size, place.epoch, place.index))
+                start = cut.stop
+            yield batches
 
     def _read(self, place: BatchPlace) -> Batch:
         dataset, ids, where = cast(Dataset, self._dataset), place.ids, (place.global_size, place.epoch, place.index)
@@ -282,3 +311,9 @@ class Loader:
                 self.error = error
         zeros = batch_of_samples(dataset.read, ids[:0]).placeholder(len(ids))
         return UnreadBatch(zeros.inputs, zeros.targets, ids, *where, self.error)
+
+
+def _flattened(groups: Generator[list[Batch]]) -> Generator[Batch]:
+    with closing(groups):
+        for group in groups:
+            yield from group

@@ -13,8 +13,8 @@ from hpctrain.fields.torch_task import FieldForecast
 from hpctrain.fields.torch_windows import FieldWindows
 from hpctrain.inference.restored_run import RestoredRun
 from hpctrain.layout.blocks import block
+from hpctrain.train.evaluation import compute_outputs
 from hpctrain.train.outputs import SampleOutputs
-from hpctrain.train.step import compute_outputs
 from hpctrain.train.tasks.torch_task_data import task_samples
 
 

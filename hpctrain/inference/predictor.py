@@ -12,8 +12,8 @@ from hpctrain.data.sources.marks import Replaced
 from hpctrain.errors import InputError
 from hpctrain.inference.columns import as_arrow
 from hpctrain.inference.inputs import PredictionInputs
+from hpctrain.train.evaluation import compute_outputs
 from hpctrain.train.job_task import TaskOnRank
-from hpctrain.train.step import compute_outputs
 
 if TYPE_CHECKING:
     from hpctrain.inference.pyarrow_part_writer import PartWriter

@@ -48,7 +48,7 @@ class Loss:
     function: Callable[..., Sequence[Any]]
     metrics: tuple[str, ...] = ("loss",)
     class_weights: Any = None
-    check_targets: Callable[[Any], None] = lambda targets: None
+    check_targets: Callable[[Any], None] | None = None
 
 
 @_with_floats

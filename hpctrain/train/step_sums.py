@@ -22,10 +22,14 @@ from hpctrain.run.votes import AgreedVotes, Votes, agree
 
 
 class StepSums:
-    """Those of one step. `votes` is called after its passes."""
+    """Those of the current batch of `step`. `wants_end` is asked after its passes.
 
-    def __init__(self, step: StepPasses, synchronizer: Synchronizer, votes: Callable[[], Votes]) -> None:
-        self._step, self._votes = step, votes
+    Attributes:
+        votes: of this rank, from before the passes.
+    """
+
+    def __init__(self, step: StepPasses, synchronizer: Synchronizer, wants_end: Callable[[], bool]) -> None:
+        self._step, self._wants_end, self.votes = step, wants_end, Votes()
         self._plan = plan = synchronizer.plan
         self._is_private = synchronizer.privacy is not None
         # Reading the loss before the gradients are sent would be a second wait for the GPU. So the GPUs sum it.
@@ -58,6 +62,9 @@ class StepSums:
             carried[: len(names)] += self._of_gpus
         sums = MetricSums.zero(names).with_totals(carried[: -Votes.LENGTH])
         return AgreedVotes(sums, Votes.of(carried[-Votes.LENGTH :]), self._plan.gradient_sync.add_owners(gradient))
+
+    def _votes(self) -> Votes:
+        return Votes(self.votes.stop, self.votes.save, True) if self._wants_end() else self.votes
 
     def _on_host(self) -> MetricSums:
         if self._is_private:  # they would reveal samples

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, partial
 from math import isfinite, nan
 from typing import TYPE_CHECKING, Any, cast
 
+from hpctrain.base.composing import has_work
 from hpctrain.base.notes import warning
 from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.checkpoint.weights import EMA
@@ -38,12 +39,14 @@ from hpctrain.run.saving.model_state import ModelState
 from hpctrain.run.saving.save_layout import SaveLayout
 from hpctrain.run.votes import AgreedVotes, Interruption, late_sums
 from hpctrain.train.canary.canary import ENTRY, Canary
+from hpctrain.train.canary.probe import Probe
 from hpctrain.train.data_advice import DataWaits
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.job_task import TrainingData
 from hpctrain.train.monitor import MetricMonitor
+from hpctrain.train.non_finite import ADVICE, name_non_finite, non_finite_gradient
 from hpctrain.train.scores.score import Scorer
-from hpctrain.train.step import ADVICE, name_non_finite, non_finite_gradient, train_step
+from hpctrain.train.step import JobStep
 from hpctrain.train.stops import JobStops
 from hpctrain.train.task import Callback, Task
 from hpctrain.train.task_kind import IncludedTask
@@ -148,11 +151,12 @@ class Trainer:
         self.average = MovingAverage(self.synchronizer, self.training.ema, EMA) if self.training.ema else None
         self._average_layout = SaveLayout()
         self._num_skipped = 0  # number of consecutive skipped steps
-        self._keeps_samples = False
+        self._keeps_samples = self._has_new_sums = False
+        self._has_task = self.engine.task is not None
         self._note_once = cache(run.note)
         self._checks: StepChecks | None = None
         self._task_check: TaskCheck | None = None
-        if self.engine.task is not None and run.settings.run.checks:
+        if self._has_task and run.settings.run.checks:
             self._open_checks()
         elif self.has_own_model and run.settings.run.checks:  # of `hpctrain.nn`
             self._open_task_check()
@@ -242,6 +246,7 @@ class Trainer:
         stopped = self._begin()
 
         # Train, with evaluations between the epochs.
+        self._compose_step()
         self.timer.restart()  # earlier time does not belong to the first step
         while self.step < self.total_steps and not stopped:
             self.free_stored_samples()
@@ -316,102 +321,123 @@ class Trainer:
 
     # Steps
 
+    def _compose_step(self) -> None:
+        """Choose the parts that have work in each step. Call it again when the plan has changed."""
+        run, plan = self.run, self.plan
+        self._job_step = JobStep(self.engine, self.synchronizer, self.timer, partial(getattr, run, "wants_end"))
+        self._together = plan.execution_mode.together
+        # All stages of a pipeline compute the same samples, and so do ranks that divide layers or images.
+        self._counts_samples = not any(plan.axes[axis].rank for axis in ("pipeline", "tensor", "domain"))
+
+        self._before_passes: list[Callable[[Batch], None]] = []
+        if self.canary and has_work(self.canary.probe, Probe.on_batch):
+            self._before_passes.append(self.canary.probe.on_batch)
+        if self.engine.class_weights and not run.privacy:
+            self._before_passes.append(self._weigh_classes)
+        if self._modes.optimizers:
+            self._before_passes.append(self._use_weights_to_train)
+
     def _run_epoch(self) -> bool:
         """Run the rest of the epoch, or until batches are divided again; returns whether ranks agreed to stop."""
-        per_epoch = self.train_loader.batches_per_epoch
-        stop = self.total_steps - self.epoch * per_epoch  # the job must not wait for a batch that it will not use
-        with closing(self.train_loader.epoch(self.epoch, self.step % per_epoch, stop)) as batches:
-            while self.step < self.total_steps and (batch := self._next(batches)) is not None:
-                if self.stops.before_step(batch):
+        run, timer, per_epoch, total_steps = self.run, self.timer, self.train_loader.batches_per_epoch, self.total_steps
+        every_steps = self.training.evaluate_every_steps
+        stop = total_steps - self.epoch * per_epoch  # the job must not wait for a batch that it will not use
+        with ExitStack() as stack:
+            batches = stack.enter_context(closing(self.train_loader.epoch(self.epoch, self.step % per_epoch, stop)))
+            stack.callback(self._update_final)
+            while run.num_steps < total_steps:
+                timer.switch("data")
+                batch = next(batches, None)
+                timer.switch("other")
+                if batch is None:
+                    break
+                if self.retries and self.stops.before_step(batch):
                     return True
-                if self.step % per_epoch == 0:
+                if run.num_steps % per_epoch == 0:
                     self._step_end.epoch_sums = {}
                 # A rank that does not step together with the others goes on without samples until they meet.
-                if self._run_step(batch.placeholder(0) if isinstance(batch, UnreadBatch) else batch):
+                if self._run_step(batch.placeholder(0) if isinstance(batch, UnreadBatch) else batch, total_steps):
                     return True
                 if self.balance and self.balance.is_due:
                     break
-                if self._evaluation_is_due() and self.step % per_epoch:
+                if every_steps and run.num_steps % every_steps == 0 and run.num_steps % per_epoch:
                     if self.train_loader.has_thread:
                         break  # its thread may read the same files as the evaluation
+                    self._update_final()
                     if self._evaluate_on_the_way():
                         return True
         return False
 
-    def _next(self, batches: Iterator[Batch]) -> Batch | None:
-        with self.timer.section("data"):
-            return next(batches, None)
-
-    def _run_step(self, batch: Batch) -> bool:
+    def _run_step(self, batch: Batch, total_steps: int) -> bool:
         """Returns whether ranks agreed to stop after it."""
-        run, mode = self.run, self.plan.execution_mode
-        rate = self.learning_rate(self.step, self.total_steps) * self.monitor.plateaus.factor
-        is_logged = (self.step + 1) % run.settings.run.log_every == 0 or self.step + 1 == self.total_steps
-        self.synchronizer.norm.is_wanted = is_logged
-        for on_batch in run.services.on_batch:
-            on_batch((batch.ids, batch.inputs, batch.targets), len(batch))
-        if self.canary:
-            self.canary.probe.on_batch(batch)
+        run, step_end, number = self.run, self._step_end, self.run.num_steps + 1
+        rate = self.learning_rate(number - 1, total_steps) * self.monitor.plateaus.factor
+        is_last = number == total_steps
+        is_logged = self.synchronizer.norm.is_wanted = number % run.settings.run.log_every == 0 or is_last
 
         # Compute the batch and update the weights. The votes travel with the loss.
-        votes = self.stops.votes()
-        if (class_weights := self.engine.class_weights) and not run.privacy:
-            with self.timer.section("compute"):
-                class_weights.begin_step(batch.targets, self.plan.world if mode.together else None)
-        self._modes.switch(trains=True)
+        for on_batch in run.services.on_batch:
+            on_batch((batch.ids, batch.inputs, batch.targets), len(batch.ids))
+        for prepare in self._before_passes:
+            prepare(batch)
         if self._checks:
             self._checks.begin_step()
             self._checks.on_batch((batch.inputs, batch.targets))
-        agreed = train_step(self.engine, self.synchronizer, batch, rate, self.timer, votes, lambda: run.wants_end)
+        agreed = self._job_step.run(batch, rate, self.stops.votes())
         if run.privacy:  # its epoch was a secret key
             batch = replace(batch, epoch=self.epoch)
         if agreed.is_finite:
             self._num_skipped = 0
+            step_end.add_to_epoch(agreed.sums)
             if self.average:
-                with self.timer.section("optimizer"):
-                    self.average.update()
+                self.timer.switch("optimizer")
+                self.average.update()
         else:
             self._handle_non_finite(batch, agreed)
-        run.num_steps += 1
+        run.num_steps = number
         seconds = self.timer.end_step()
 
         # Ranks that do not step together meet now and then, and exchange the sums of their steps since.
-        needs_all = self.step == self.total_steps or (self._all_evaluate and self._evaluation_is_due())
-        has_met = self.stops.meet(agreed.votes, is_needed=needs_all)
-        sums = agreed.sums
-        if agreed.is_finite:
-            self._step_end.add_to_epoch(sums)
+        needs_all = is_last or (self._all_evaluate and self._evaluation_is_due())
+        has_met, sums = self.stops.meet(agreed.votes, is_needed=needs_all), agreed.sums
         if has_met:
-            late = late_sums(mode, self.engine.metrics)
-            self._step_end.add_to_epoch(late)
+            late = late_sums(self.plan.execution_mode, self.engine.metrics)
+            step_end.add_to_epoch(late)
             sums += late
 
         # Record the step.
         if self._checks:
             self._check_step(self._checks)
         norm = {"gradient_norm": self.synchronizer.gradient_norm} if is_logged and agreed.is_finite else {}
-        record = self._record(batch, sums, rate, seconds, norm)
+        ended = self._record(batch, sums, seconds, {**norm, "learning_rate": rate})
         for callback in self.callbacks:
-            callback.on_step(run, self.engine.module, record.metrics)
-        self._train_unfrozen()
+            callback.on_step(run, self.engine.module, ended.metrics)
+        if self.unfreezing:
+            self._train_unfrozen()
 
         # Save what is due, or stop.
-        stops = self.stops.after_step(has_met, is_observed=self._observes_steps)
+        stops = (has_met or self._observes_steps) and self.stops.after_step(has_met, is_observed=self._observes_steps)
         is_preempted = stops and not self.stops.is_ended
-        self._step_end.finish_step(
-            record,
-            must_save=is_preempted and self.step > 0,
-            may_save=has_met and not stops,
-            is_last=self.step >= self.total_steps,
-        )
+        must_save = is_preempted and run.num_steps > 0  # after a failed read, the run may have gone back
+        step_end.finish_step(ended, must_save=must_save, may_save=has_met and not stops, is_last=is_last)
         if is_preempted:
             self.stops.note_stop()
-        if (mode.together or has_met) and not (stops or self._keeps_samples):
-            self._keeps_samples = True
-            note_unused_blocks(self.training, self.engine.module, self.plan, run.note)
-            self.keep_samples((self.total_steps - self.step) / self.train_loader.batches_per_epoch)
-            self.timer.restart()
+        if not self._keeps_samples and not stops and (self._together or has_met):
+            self._after_first_step()
         return stops
+
+    def _weigh_classes(self, batch: Batch) -> None:
+        with self.timer.section("compute"):
+            self.engine.class_weights.begin_step(batch.targets, self.plan.world if self._together else None)
+
+    def _use_weights_to_train(self, batch: Batch) -> None:
+        self._modes.switch(trains=True)
+
+    def _after_first_step(self) -> None:
+        self._keeps_samples = True
+        note_unused_blocks(self.training, self.engine.module, self.plan, self.run.note)
+        self.keep_samples((self.total_steps - self.step) / self.train_loader.batches_per_epoch)
+        self.timer.restart()
 
     def _check_step(self, checks: StepChecks) -> None:
         if checks.is_due:
@@ -438,6 +464,7 @@ class Trainer:
             self.average, self._average_layout = MovingAverage(self.synchronizer, self.training.ema, EMA), SaveLayout()
             if averages.arrays:
                 self.average.load(averages, names)
+        self._compose_step()
         self.timer.restart()
 
     def _handle_non_finite(self, batch: Batch, agreed: AgreedVotes) -> None:
@@ -462,30 +489,32 @@ class Trainer:
             log.warning("%s", note)
 
     def _record(
-        self, batch: Batch, sums: MetricSums, rate: float, seconds: dict[str, float], more: Mapping[str, float]
+        self, batch: Batch, sums: MetricSums, seconds: dict[str, float], more: Mapping[str, float]
     ) -> EndedStep:
         if self.balance:
             self.balance.add(seconds, len(batch))
         if self.data_waits:
             self.data_waits.add(seconds)
+        means: Mapping[str, float] | Callable[[], Mapping[str, float]]
         if privacy := self.run.privacy:  # the metrics and the real size of a batch are secret
-            means, samples = {}, privacy.batch_size
+            means, samples = more, privacy.batch_size
             local_samples = 0 if self.plan.world.rank else samples
         else:
-            self.final.update(_named("train", self.scorer.means(self._epoch_sums)))
-            means, samples = self.scorer.means(sums), sums.samples
-            # All stages of a pipeline compute the same samples, and so do ranks that divide layers or images.
-            is_first = not any(self.plan.axes[axis].rank for axis in ("pipeline", "tensor", "domain"))
-            local_samples = len(batch) if is_first else 0
-        self.scorer.note_failures()
+            means, samples = partial(_step_means, self.scorer, sums, more), sums.samples
+            local_samples = len(batch.ids) if self._counts_samples else 0
+            self._has_new_sums = True
+            if self._has_task:  # its methods must run now, and on all ranks, because they may raise an error
+                means = means()
+                self.scorer.note_failures()
         return self._step_end.record_step(
-            {**means, **more, "learning_rate": rate},
-            epoch=batch.epoch,
-            samples=samples,
-            local_samples=local_samples,
-            tokens=sums.tokens,
-            seconds=seconds,
+            means, epoch=batch.epoch, samples=samples, local_samples=local_samples, tokens=sums.tokens, seconds=seconds
         )
+
+    def _update_final(self) -> None:
+        """Give the run the means of the epoch so far."""
+        if self._has_new_sums:
+            self._has_new_sums = False
+            self.final.update(_named("train", self.scorer.means(self._epoch_sums)))
 
     @property
     def _epoch_sums(self) -> MetricSums:
@@ -650,6 +679,10 @@ class Trainer:
 
 def _has_own_step(callback: Callback) -> bool:
     return not str(getattr(callback.on_step, "__module__", "")).startswith("hpctrain.")
+
+
+def _step_means(scorer: Scorer, sums: MetricSums, more: Mapping[str, float]) -> dict[str, float]:
+    return {**scorer.means(sums), **more}
 
 
 def _named(part: str, means: Mapping[str, float]) -> dict[str, float]:

@@ -87,7 +87,7 @@ class NnLoopPasses:
 
         with synchronizer.batch(), _without_input_gradient(self._first) if self._first else nullcontext():
             with synchronizer.carrying(local_sums) as carried:
-                failure = self._attempt(step, lambda: step.compute_gradients(synchronizer))
+                failure = self._attempt(step, step.compute_gradients)
             if self._stage:
                 total = sum_of_stages(synchronizer, local_sums(), failure)
             else:
@@ -119,7 +119,8 @@ class NnLoopPasses:
         num_samples, kind = agree_on_samples(plan, arrays, arrays_in(targets), kind)
         global_size, divisor, _ = global_sums(plan, num_samples, weights)
         batch = Batch(inputs, targets, sample_ids(plan, num_samples), global_size, key, 0)
-        step = StepPasses(self._chunks, plan, batch, divisor=divisor)
+        step = StepPasses(self._chunks, plan, self._synchronizer)
+        step.begin(batch, divisor=divisor)
         if self._stage:
             plan.stage_messages.begin(kind)
         return step, divisor

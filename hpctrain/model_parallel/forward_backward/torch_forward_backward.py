@@ -96,7 +96,8 @@ def _compute(
     assert isinstance(chunks, LoopChunks)
     user_loss = chunks.loss_fn
     assert isinstance(user_loss, UserLoss)
-    step = StepPasses(chunks, plan, batch, None if is_loss or in_stages else 1, divisor=divisor)
+    step = StepPasses(chunks, plan, synchronizer)
+    step.begin(batch, None if is_loss or in_stages else 1, divisor=divisor)
     if in_stages:
         plan.stage_messages.begin(kind)
 
@@ -115,7 +116,7 @@ def _compute(
             stage.batch(model, plan, loss_fn) if stage else nullcontext(),
         ):
             if trains:
-                step.compute_gradients(synchronizer)
+                step.compute_gradients()
             else:
                 step.evaluate()
     except Exception as error:

@@ -65,12 +65,14 @@ class LoopChunks(TorchChunks):
         """`KeyedDraws` does this."""
 
     def _backward(self, forward_pass: TorchPass, gradient: Any, run: Callable[[torch.Tensor], None]) -> Any:
+        if forward_pass.draws is None:
+            return super()._backward(forward_pass, gradient, run)
         with self._drawing_again(forward_pass):
             return super()._backward(forward_pass, gradient, run)
 
     def backward_weight(self, forward_pass: TorchPass, is_last: bool = True) -> None:
         """It may compute activations again too."""
-        self._key_dropout(forward_pass.batch, forward_pass.ids)
+        self._key_again(forward_pass)
         with self._drawing_again(forward_pass):
             super().backward_weight(forward_pass, is_last)
 

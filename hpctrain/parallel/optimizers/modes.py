@@ -45,7 +45,7 @@ class OptimizerModes:
     """Switches the optimizers that have modes, for a loop that is not the user's."""
 
     def __init__(self, optimizers: Iterable[Any]) -> None:
-        self._optimizers = [*filter(has_modes, optimizers)]
+        self.optimizers = [*filter(has_modes, optimizers)]
         self._trains: bool | None = None  # a checkpoint may have either mode
 
     def switch(self, *, trains: bool) -> bool:
@@ -53,9 +53,9 @@ class OptimizerModes:
         if trains == self._trains:
             return False
         self._trains = trains
-        for optimizer in self._optimizers:
+        for optimizer in self.optimizers:
             if trains:
                 optimizer.train()
             else:
                 optimizer.eval()
-        return bool(self._optimizers)
+        return bool(self.optimizers)

@@ -56,7 +56,7 @@ class PassLog:
         one.
         """
         self._traffic = traffic
-        self._trace = trace
+        self._trace, self.has_trace = trace, trace is not None
         self.newest: deque[Sequence[TimedPass]] = deque(maxlen=_KEPT_STEPS)
         self.waits: deque[tuple[float, float]] = deque(maxlen=_KEPT_WAITS)
         self.gpu_clock: GpuClock | None = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from operator import attrgetter
 from typing import NamedTuple
 
 import torch
@@ -15,6 +16,7 @@ from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_layer_kinds import NormBase
 from hpctrain.torch_support.tracing.torch_kept_tensors import containers_in, variables_of
 
+_BUFFERS = attrgetter("_buffers")
 _SAMPLED = 256  # elements compared to detect a change through `.data`, which torch does not count
 
 
@@ -73,9 +75,13 @@ class BufferSnapshot:
         self._modules = [*model.modules()]
         self._copies: list[dict[str, _Copy | None]] = [{} for _ in self._modules]
 
-    @torch.no_grad()
     def take(self) -> None:
         """Copy the buffers that may have changed since the last time."""
+        if any(map(_BUFFERS, self._modules)):  # a module may register its first buffer in any pass
+            self._copy_changed()
+
+    @torch.no_grad()
+    def _copy_changed(self) -> None:
         reused: defaultdict[object, list[_Copy]] = defaultdict(list)  # by dtype and GPU: one kernel copies each list
         for module, copies in zip(self._modules, self._copies, strict=True):
             for name, tensor in module._buffers.items():

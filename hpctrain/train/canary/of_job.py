@@ -10,9 +10,9 @@ from hpctrain.data.batch import Batch
 from hpctrain.job import settings
 from hpctrain.train.canary.canary import Canary
 from hpctrain.train.canary.probe import NoiseProbe, Probe, origins_of
+from hpctrain.train.evaluation import evaluation_outputs
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.outputs import SampleOutputs
-from hpctrain.train.step import evaluation_outputs
 
 
 def canary_of(

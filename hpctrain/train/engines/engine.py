@@ -4,15 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
-from hpctrain.assembly.executor import Chunks
+from hpctrain.assembly.chunks import Chunks
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.train.batch_norm import BatchNormChoice
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import Task
+
+if TYPE_CHECKING:
+    from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
+
+ComputeBatch = Callable[[Batch, Sequence[Batch]], None]
+"""Makes the passes of a batch, which has these micro-batches. With reproducible sums, a rank may have none."""
 
 
 class EngineDefaults(Protocol):
@@ -22,17 +28,26 @@ class EngineDefaults(Protocol):
         terms: the names of the terms of its loss.
         levers, batch_norm: for the header.
         class_weights: see `Loss`.
+        buffers: saves and restores what forward passes change in the model, such as running statistics.
     """
 
     terms: Sequence[str] = ()
     levers: str = ""
     batch_norm: BatchNormChoice = BatchNormChoice()
     class_weights: Any = None
+    buffers: BufferSnapshot | None = None
 
     @property
     def task(self) -> Task | None:
         """The task whose model this is; None for a built-in model."""
         return None
+
+    def around_passes(self, passes: Callable[[], None], *, trains: bool) -> ComputeBatch:
+        """Add what the engine does before and after all `passes` of a batch.
+
+        All ranks of a replica call the result; if it `trains`, all that step together.
+        """
+        return lambda batch, micro_batches: passes()
 
     def predicting(self) -> AbstractContextManager[None]:
         """Context in which the outputs of a pass are predictions, also if those of an evaluation are losses."""
@@ -64,12 +79,6 @@ class Engine(Chunks, EngineDefaults, Protocol):
     def device(self) -> str:
         """A description of the device, e.g. "cpu"."""
 
-    def computing(self, batch: Batch, micro_batches: Sequence[Batch], *, trains: bool) -> AbstractContextManager[None]:
-        """Context for all passes of one batch. All ranks of a replica; if it `trains`, all that step together.
-
-        `micro_batches`: the parts of `batch`. With reproducible sums, a rank may have none.
-        """
-
     def sample_outputs(self, forward_pass: Any, axes: Mapping[str, Group]) -> SampleOutputs | None:
         """The whole outputs of a pass of the last chunk, before its `loss`; None if other ranks get them all.
 
@@ -86,15 +95,7 @@ class Engine(Chunks, EngineDefaults, Protocol):
         """
 
     def evaluating(self) -> AbstractContextManager[None]:
-        """Context in which `forward` and `loss` compute as for predictions: without dropout, and without backward
-        passes.
-        """
-
-    def keep_buffers(self) -> Callable[[], None]:
-        """Save everything that forward passes change in the model, such as running statistics.
-
-        Returns a function that restores it.
-        """
+        """Context for the batches of an evaluation, in which the model computes without dropout."""
 
     def zero_grad(self) -> None:
         """Delete the gradients."""

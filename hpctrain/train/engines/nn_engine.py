@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -11,7 +11,6 @@ import numpy as np
 from hpctrain.arrays.nest import arrays_in
 from hpctrain.assembly.nn_passes import NnChunks, NnPass
 from hpctrain.collectives.group import Group
-from hpctrain.data.batch import Batch
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.module import Module
@@ -54,10 +53,6 @@ class NnEngine(NnChunks, EngineDefaults):
         """The blocks of this rank."""
         return self.model
 
-    def computing(self, batch: Batch, micro_batches: Sequence[Batch], *, trains: bool) -> AbstractContextManager[None]:
-        """Nothing needs to be done."""
-        return nullcontext()
-
     def sample_outputs(self, forward_pass: NnPass, axes: Mapping[str, Group]) -> SampleOutputs | None:
         """See `Engine`."""
         return join_outputs(
@@ -84,10 +79,6 @@ class NnEngine(NnChunks, EngineDefaults):
             yield
         finally:
             self.model.train()
-
-    def keep_buffers(self) -> Callable[[], None]:
-        """Does nothing: these layers have no buffers."""
-        return lambda: None
 
     def saved_bytes(self, forward: Callable[[], Any]) -> int:
         """The size of the arrays that layers have saved."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -60,7 +60,7 @@ class TorchEngine(TorchChunks, EngineDefaults):
         self._experts = [module for module in model.modules() if isinstance(module, Experts)]
         if self._experts:
             self.metrics = *self.metrics, "dropped_tokens"
-        self._buffers = BufferSnapshot(model)
+        self.buffers = BufferSnapshot(model)
 
     @property
     def device(self) -> str:
@@ -71,10 +71,6 @@ class TorchEngine(TorchChunks, EngineDefaults):
     def module(self) -> Any:
         """The blocks of this rank."""
         return self.model
-
-    def computing(self, batch: Batch, micro_batches: Sequence[Batch], *, trains: bool) -> AbstractContextManager[None]:
-        """Nothing needs to be done."""
-        return nullcontext()
 
     def sample_outputs(self, forward_pass: TorchPass, axes: Mapping[str, Group]) -> SampleOutputs | None:
         """See `Engine`."""
@@ -104,7 +100,8 @@ class TorchEngine(TorchChunks, EngineDefaults):
 
     def loss(self, forward_pass: TorchPass) -> Sequence[torch.Tensor | float]:
         """With experts, also their dropped tokens."""
-        self._check_targets(forward_pass.batch.targets)
+        if self._check_targets:
+            self._check_targets(forward_pass.batch.targets)
         sums = super().loss(forward_pass)
         return [*sums, torch.stack([layer.dropped for layer in self._experts]).mean()] if self._experts else sums
 
@@ -123,11 +120,6 @@ class TorchEngine(TorchChunks, EngineDefaults):
                 yield
         finally:
             self.model.train()
-
-    def keep_buffers(self) -> Callable[[], None]:
-        """For the buffers of all modules."""
-        self._buffers.take()
-        return self._buffers.put_back
 
     def saved_bytes(self, forward: Callable[[], Any]) -> int:
         """The size of the memory of all tensors that autograd keeps."""

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from statistics import median
 from typing import Any
 
@@ -29,7 +30,7 @@ from hpctrain.train.forecast.choose_strategy import StrategyChoice, StrategyOpti
 from hpctrain.train.forecast.memory_check import agreed_room, size_check
 from hpctrain.train.free_memory import free_bytes
 from hpctrain.train.job_task import JobTask
-from hpctrain.train.step import train_step
+from hpctrain.train.step import JobStep
 
 _WARM_UP = 2  # steps that allocate memory and open connections
 _FEWEST_STEPS, _MOST_STEPS, _TURN_SECONDS = 3, 25, 0.4  # of a turn, after the warm-up
@@ -99,7 +100,7 @@ def _candidate(option: StrategyOption, run: Run, task: JobTask, data: Any) -> It
             class_weights.begin_step(batch.targets, run.world)
         timer = StepTimer(run.world.traffic)
         try:
-            yield lambda: train_step(part.engine, part.synchronizer, batch, 0.0, timer, Votes())
+            yield partial(JobStep(part.engine, part.synchronizer, timer).run, batch, 0.0, Votes())
         except Exception as error:
             error.add_note(f"This was in a trial of {option}, which parallel.trial_seconds=0 skips")
             raise

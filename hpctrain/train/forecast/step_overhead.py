@@ -14,7 +14,7 @@ from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.votes import Votes
 from hpctrain.train.forecast.block_costs import median_seconds
 from hpctrain.train.forecast.workload import Workload
-from hpctrain.train.step import train_step
+from hpctrain.train.step import JobStep
 
 _LONG_SECONDS = 0.05  # time of a timed step above which the overhead of some milliseconds is negligible
 _SAMPLES = 2  # of a timed micro-batch; batch normalisation needs two
@@ -81,7 +81,7 @@ def measure_overhead(
         warn=lambda text: None,
     )
     timer = StepTimer(alone.traffic)
-    step = partial(train_step, engine, synchronizer, batch, 0.0, timer, Votes())
+    step = partial(JobStep(engine, synchronizer, timer).run, batch, 0.0, Votes())
     whole_step = median_seconds(step, repeats, outputs)
     synchronizer.close()
     return max(0.0, whole_step - bare)

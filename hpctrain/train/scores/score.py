@@ -23,6 +23,7 @@ from hpctrain.job.metrics import metrics_of
 from hpctrain.job.settings import Job
 from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.parallel.plan import Plan
+from hpctrain.train.evaluation import evaluate
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.outputs import SampleOutputs, host_copy
 from hpctrain.train.scores.class_report import MOST_IN_MATRIX, ClassReport
@@ -30,7 +31,6 @@ from hpctrain.train.scores.entities import ENTITY_METRICS, EntityTally, are_enti
 from hpctrain.train.scores.output_format import VOID, OutputFormat, format_of_data
 from hpctrain.train.scores.standard import OF_VALUES, StandardMetrics, check_scikit_learn
 from hpctrain.train.scores.tally import ClassTally
-from hpctrain.train.step import evaluate
 from hpctrain.train.task import class_names_of
 from hpctrain.train.task_kind import kind_of
 
@@ -157,7 +157,7 @@ class Scorer:
         return self._part.synchronizer.plan
 
     def evaluate(self, group: Group, loader: Loader, batch_size: int, is_given_up: Callable[[], bool]) -> Scores | None:
-        """See `step.evaluate`."""
+        """See `evaluation.evaluate`."""
         self._failures = {}
         self._tally = self._standard.new_tally() if self._standard else None
         for metric in self.metric_objects.values():

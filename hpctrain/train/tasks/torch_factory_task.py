@@ -117,7 +117,7 @@ class FactoryEngine(TaskEngine):
         return SampleOutputs(tensors.ids, host_copy(tensors.outputs), host_copy(tensors.targets[1]))
 
     def _collated(self, batch: Batch) -> CollatedBatch:
-        if batch.targets is not None:
+        if self._check_targets and batch.targets is not None:
             self._check_targets(batch.targets)
         return _as_tensors(batch, self._torch_device)
 

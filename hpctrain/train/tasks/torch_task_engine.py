@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial, reduce
-from operator import add
+from operator import add, attrgetter
 from typing import TYPE_CHECKING, Any, cast
 from zlib import crc32
 
@@ -16,6 +16,7 @@ from hpctrain.arrays.global_generators import seed_generator
 from hpctrain.arrays.host_transfers import to_device
 from hpctrain.arrays.nest import map_arrays
 from hpctrain.assembly.torch_passes import TorchPass
+from hpctrain.base.composing import within
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.model_parallel.forward_backward.torch_loop_passes import LoopChunks
@@ -39,7 +40,7 @@ from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
 from hpctrain.train.batch_norm import BatchNormChoice
-from hpctrain.train.engines.engine import EngineDefaults
+from hpctrain.train.engines.engine import ComputeBatch, EngineDefaults
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.scores.output_format import OutputFormat
 from hpctrain.train.scores.torch_task_scores import format_of_task, metrics_of_task
@@ -53,6 +54,8 @@ from hpctrain.train.tasks.torch_terms import LossTerms
 
 if TYPE_CHECKING:
     from hpctrain.costs.mesh_step import MeshStep
+
+_IS_TRAINING = attrgetter("training")
 
 
 @dataclass(frozen=True)
@@ -84,7 +87,6 @@ class TaskEngine(LoopChunks, EngineDefaults):
     """Implements `Engine`."""
 
     _stage_draws = DrawsByLayer
-    repeats_batch = False  # in a trial, which times several steps with one batch
 
     def __init__(self, task: Task, model: TaskModel, *, seed: int, has_own_schedule: bool = False) -> None:
         """`has_own_schedule`: a scheduler sets the learning rates."""
@@ -110,9 +112,12 @@ class TaskEngine(LoopChunks, EngineDefaults):
         self._seed, self.prepare, self._has_own_schedule = seed, model.prepare, has_own_schedule
         self.terms = terms.terms  # of the loss: less is better
         self._factors = [1.0] * len(terms.terms)
-        self._buffers = BufferSnapshot(self.model)
+        self.buffers = BufferSnapshot(self.model)
+        is_counted = CountedSamples(count=synchronizer.plan.axes["tensor"].rank == 0)
+        self._counted = {False: is_counted, True: CountedSamples(count=False)}  # by whether a batch is a placeholder
         self._seeded: dict[int, SeededDraws] = {}  # by the id of the passes of this batch
         self._prepared: dict[int, CollatedBatch] = {}  # the same, by that of its micro-batches
+        self._layers: list[torch.nn.Module] = []  # of the model, in an evaluation
         self._last_trained = (0, 0)  # the epoch and the index of that batch
 
     @property
@@ -146,31 +151,41 @@ class TaskEngine(LoopChunks, EngineDefaults):
         """Each with its weights."""
         return self._terms.means(sums.metrics, sums.samples)
 
-    @contextmanager
-    def computing(self, batch: Batch, micro_batches: Sequence[Batch], *, trains: bool) -> Iterator[None]:
+    def around_passes(self, passes: Callable[[], None], *, trains: bool) -> ComputeBatch:
         """The divisor of each term is known before the first backward pass."""
         synchronizer, plan, stage = self.synchronizer, self.synchronizer.plan, self._stage
-        self._seeded, self._prepared = {}, {}
-        if not synchronizer.privacy:  # a private step may divide them further
-            self._prepared = {id(part): self._with_inputs(self._collated(part)) for part in micro_batches if len(part)}
-        if trains:
-            synchronizer.before_batch()
-            self._last_trained = batch.epoch, batch.index
-            self._factors = self._factors_of([*self._prepared.values()], batch.global_size)
+        meetings = meetings_of(self.module) if trains and self.batch_norm.is_shared else None
+        has_factors = trains and self._terms.has_weights and not synchronizer.privacy  # a sample must not scale others
+
+        # The contexts of the passes, from the innermost one.
         if stage:
-            stage.check_modes()
-            kinds = {_kind(part.inputs) for part in self._prepared.values()}
-            plan.stage_messages.begin(None if len(kinds) > 1 or self.joins_samples else max(kinds, default=0))
-        self._meetings = meetings_of(self.module) if trains and self.batch_norm.is_shared else None
-        with (
-            attention_backends(self.task),
-            self._meetings.step() if self._meetings else nullcontext(),
-            synchronizer.batch(steps_next=True) if trains else nullcontext(),
-            stage.batch(self.module, plan, self.task.loss) if stage else nullcontext(),
-        ):
-            yield
-        # Between batches all ranks draw alike, so that a hook makes the same choice on each.
-        self._seed_numpy_and_python(*self._last_trained, trains)
+            passes = within(partial(stage.batch, self.module, plan, self.task.loss), passes)
+        if trains:
+            passes = within(partial(synchronizer.batch, steps_next=True), passes)
+        if meetings:
+            passes = within(meetings.step, passes)
+        if kind_of(self.task).batches_vary_in_length:
+            passes = within(without_attention_plans, passes)
+
+        def compute(batch: Batch, micro_batches: Sequence[Batch]) -> None:
+            self._seeded, self._prepared, self._meetings = {}, {}, meetings
+            if not synchronizer.privacy:  # a private step may divide them further
+                parts = [part for part in micro_batches if len(part.ids)]
+                self._prepared = {id(part): self._with_inputs(self._collated(part)) for part in parts}
+            if trains:
+                synchronizer.before_batch()
+                self._last_trained = batch.epoch, batch.index
+            if has_factors:
+                self._factors = self._factors_of([*self._prepared.values()])
+            if stage:
+                stage.check_modes()
+                kinds = {_kind(part.inputs) for part in self._prepared.values()}
+                plan.stage_messages.begin(None if len(kinds) > 1 or self.joins_samples else max(kinds, default=0))
+            passes()
+            # Between batches all ranks draw alike, so that a hook makes the same choice on each.
+            self._seed_numpy_and_python(*self._last_trained, trains)
+
+        return compute if trains else within(self._evaluating_batch, compute)
 
     def flags(self) -> list[bool]:
         """In stages, the last one says whether the loss has used weights of others."""
@@ -185,11 +200,9 @@ class TaskEngine(LoopChunks, EngineDefaults):
             stage.repay()
         return has_borrowed
 
-    def _factors_of(self, parts: Sequence[CollatedBatch], global_size: int) -> list[Any]:
+    def _factors_of(self, parts: Sequence[CollatedBatch]) -> list[Any]:
         """The step divides by the samples of the global batch, so a term needs their number over its weight."""
         plan, num_terms = self.synchronizer.plan, len(self._terms.terms)
-        if not self._terms.has_weights or self.synchronizer.privacy:  # a sample must not scale the others
-            return [1.0] * num_terms
         rows = ([len(part), *self._terms.weights(part.collated, len(part))[:num_terms]] for part in parts)
         sums: Sequence[Any] = [reduce(add, column) for column in zip([0.0] * (num_terms + 1), *rows, strict=True)]
         if plan.execution_mode.together:  # else the own samples stand for all; ranks of a replica count alike
@@ -208,7 +221,7 @@ class TaskEngine(LoopChunks, EngineDefaults):
         if self._inputs_may_draw or self._stage:
             self._seed_generators(batch, 0)
         data = self.prepare(batch.collated)
-        return replace(batch, inputs=data if self._has_step else self.task.inputs(data), collated=data)
+        return batch.changed(inputs=data if self._has_step else self._task.inputs(data), collated=data)
 
     def _seed_generators(self, batch: Batch, purpose: int) -> int:
         """The same on all ranks of a replica, and in a continued run."""
@@ -239,17 +252,15 @@ class TaskEngine(LoopChunks, EngineDefaults):
             self._seed_numpy_and_python(batch.epoch, int(batch.ids[0]), 1, chunk_key)
             return super().forward(batch, chunk, inputs)
         self._current = self._draws_of_pass(batch)
-        with torch.enable_grad() if self._has_step else nullcontext(), self._counted(batch):
-            made = super().forward(batch, chunk, inputs)
+        forward = within(torch.enable_grad, super().forward) if self._has_step else super().forward
+        with self._counted[batch.is_placeholder]:
+            made = forward(batch, chunk, inputs)
         self._seeded[id(made)] = self._current
         return made
 
     def _with_one_more(self, batch: Batch, chunk: int, inputs: torch.Tensor | None) -> None:
         if not self.joins_samples:  # their row has no axis of samples, and only dropout draws for it
             super()._with_one_more(batch, chunk, inputs)
-
-    def _counted(self, batch: Batch) -> CountedSamples:
-        return CountedSamples(count=not batch.is_placeholder and self.synchronizer.plan.axes["tensor"].rank == 0)
 
     def _key_dropout(self, batch: Batch, ids: torch.Tensor) -> None:
         for dropout in () if self._stage else self._dropouts:
@@ -262,9 +273,6 @@ class TaskEngine(LoopChunks, EngineDefaults):
     def _all_dropouts(self) -> list[KeyedDropout]:
         """A stage also runs the code before its layers."""
         return [layer for layer in self.module.modules() if isinstance(layer, KeyedDropout)]
-
-    def _retains_graph(self, batch: Batch) -> bool:
-        return self.needs_batch_graph and (batch.is_placeholder or self.repeats_batch)
 
     def _backward(
         self, forward_pass: TorchPass, gradient: torch.Tensor | float, run: Callable[[torch.Tensor], None]
@@ -314,15 +322,18 @@ class TaskEngine(LoopChunks, EngineDefaults):
     def loss(self, forward_pass: TorchPass) -> Sequence[torch.Tensor | float]:
         """On the domain axis, each rank has the outputs of some of the samples."""
         batch, outputs = cast(CollatedBatch, forward_pass.batch), forward_pass.result
-        own = self._domain.samples(len(batch))
-        if own.start == own.stop:  # other ranks wait for this one in the backward pass
-            with plain():
-                forward_pass.result = sum(output.sum() for output in tensors_in(outputs))
-            return [0.0] * len(self.metrics)
-        data = self._some_samples(batch, own)
+        data, num_samples = batch.collated, len(batch.ids)
+        if self._domain.size > 1:
+            own = self._domain.samples(num_samples)
+            if own.start == own.stop:  # other ranks wait for this one in the backward pass
+                with plain():
+                    forward_pass.result = sum(output.sum() for output in tensors_in(outputs))
+                return [0.0] * len(self.metrics)
+            data, num_samples = self._some_samples(batch, own), own.stop - own.start
         self._seed_generators(batch, 2)
-        with self._in_loss(), self._counted(batch):
-            loss, *others = self._terms.sums(upcast(outputs), data, own.stop - own.start, self._factors)
+        sums = within(self._in_loss, self._terms.sums) if self._stage else self._terms.sums
+        with self._counted[batch.is_placeholder]:
+            loss, *others = sums(upcast(outputs), data, num_samples, self._factors)
         forward_pass.result = loss
         return loss.detach(), *others
 
@@ -330,13 +341,15 @@ class TaskEngine(LoopChunks, EngineDefaults):
     def evaluating(self) -> Iterator[None]:
         """Afterwards each layer has its own mode again."""
         graph = self._terms.graph
-        with evaluation_mode(self.module), torch.no_grad(), graph.evaluating() if graph else nullcontext():
+        with evaluation_mode(self.module), graph.evaluating() if graph else nullcontext():
+            self._layers = [*self.module.modules()]
             yield
 
-    def keep_buffers(self) -> Callable[[], None]:
-        """For the buffers of this rank's modules."""
-        self._buffers.take()
-        return self._buffers.put_back
+    def _evaluating_batch(self) -> AbstractContextManager[object]:
+        """The data set is read between these contexts, because `collate` may need autograd."""
+        if any(map(_IS_TRAINING, self._layers)):  # the task has called train(), as for Monte Carlo dropout
+            self.module.eval()
+        return torch.no_grad()
 
     def zero_grad(self) -> None:
         """Delete the gradients."""

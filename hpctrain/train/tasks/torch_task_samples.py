@@ -245,17 +245,17 @@ class TaskLoader(Loader):
     def _read_in_turn(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
         asked, current = tee(map(self._unread, places))  # workers read ahead
         requests = (
-            SampleRequest([part.ids for part in batch.parts if len(part)], batch.epoch, batch.indices)
+            SampleRequest([part.ids for part in batch.parts if len(part.ids)], batch.epoch, batch.indices)
             for batch in asked
         )
         with closing(self._samples.reader.read(requests, (*self._pass_key, self._rank))) as results:
             for batch, collated in zip(current, results, strict=True):
                 data = iter(collated)
-                parts = [replace(part, collated=next(data)) if len(part) else part for part in batch.parts]
+                parts = [part.changed(collated=next(data)) if len(part.ids) else part for part in batch.parts]
                 if self._tokens and self._tokens.limit:
                     empty = replace(batch, ids=batch.ids[:0], parts=(), num_tokens=0)
                     parts += [empty] * (self._tokens.agreed_number(len(parts)) - len(parts))
-                yield replace(batch, parts=parts)
+                yield batch.changed(parts=parts)
 
     def _unread(self, place: BatchPlace) -> TaskBatch:
         """Return a batch with its micro-batches, of which none is collated yet."""
@@ -269,7 +269,7 @@ class TaskLoader(Loader):
             if self._tokens.limit:
                 parts = [place.ids[places] for places in self._tokens.cut(lengths)]
                 whole = replace(whole, is_cut_by_tokens=True)
-        return replace(whole, parts=[replace(whole, ids=ids) for ids in parts], num_tokens=sum(lengths))
+        return whole.changed(parts=[whole.changed(ids=ids) for ids in parts], num_tokens=sum(lengths))
 
     def _parts_of(self, place: BatchPlace) -> list[Indices]:
         return [place.ids[cut] for cut in blocks(len(place.ids), self._number)]

@@ -295,6 +295,8 @@ class _TaskBlocks(LoopModule):
 class _TimedTaskEngine(LoopChunks, TorchEngine):
     """Implements `TimedEngine`. The loss of a pass is computed before the next pass."""
 
+    repeats_batch = True
+
     def __init__(
         self,
         task: Task,
@@ -310,7 +312,7 @@ class _TimedTaskEngine(LoopChunks, TorchEngine):
         is_cut = stage.model is not module
         loss = Loss(lambda *_: (), terms.names)
         TorchEngine.__init__(self, stage.model, cast(Any, optimizers), loss=loss, domain=stage.domain)
-        self._classes = stage.classes
+        self._classes, self.needs_batch_graph = stage.classes, terms.needs_batch_graph
         self._chunks = stage.chunks
         if is_cut and all(isinstance(chunk, ModuleChunk) for chunk in stage.chunks.values()):
             from hpctrain.model_parallel.pipeline.torch_stage import LoopStage
@@ -367,9 +369,6 @@ class _TimedTaskEngine(LoopChunks, TorchEngine):
             )
         forward_pass.result = loss
         return loss.detach(), *others
-
-    def _retains_graph(self, batch: Batch) -> bool:
-        return self._terms.needs_batch_graph
 
     def _backward(
         self, forward_pass: TorchPass, gradient: torch.Tensor | float, run: Callable[[torch.Tensor], None]

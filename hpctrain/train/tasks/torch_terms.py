@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import reduce
 from math import isnan, nan
+from operator import add
 from typing import Any
 
 import torch
@@ -52,6 +54,7 @@ class LossTerms:
         """Finds the names from one batch; with `Task.step`, `outputs` are its result. Raises ModelError."""
         self._task, self._has_step = task, overrides(task, "step")
         self.has_weights = overrides(task, "weights")
+        self._has_metrics, self._has_derived = overrides(task, "metrics"), overrides(task, "derived_metrics")
         self.example_format = example_format(task, outputs, batch, num_samples)
         self.failures: dict[str, str] = {}
         self._figures: list[str] = []
@@ -76,6 +79,8 @@ class LossTerms:
         terms = self._checked(method, loss if isinstance(loss, Mapping) else {"loss": loss}, num_samples)
         if not terms:
             raise self._error(method, "an empty dict: return at least one term")
+        if not self._has_metrics:
+            return terms, {}
         try:
             with torch.no_grad():
                 metrics = self._task.metrics(outputs, batch)
@@ -108,6 +113,8 @@ class LossTerms:
 
     def weights(self, batch: Any, num_samples: int) -> list[Any]:
         """The `sum_of_weights` of each term, and then of each metric. Raises ModelError; on a GPU, `means` may."""
+        if not self.has_weights:
+            return [float(num_samples)] * len(self._figures)
         given = self._task.weights(batch)
         is_named, sums = isinstance(given, Mapping), {}
         named = given if isinstance(given, Mapping) else {"loss": given}
@@ -126,9 +133,16 @@ class LossTerms:
                 f"{', '.join(self._figures)}: return the same names for every batch, in training and in evaluation"
             )
         totals = {name: summed(values) for name, values in {**terms, **metrics}.items()}
-        loss = sum(scaled(totals[name], factor) for name, factor in zip(self.terms, factors, strict=True))
-        pairs = zip(self._figures, self.weights(batch, num_samples), strict=True)
-        return [loss, *(number for name, weight in pairs for number in (totals[name].detach(), weight))]
+        sums: list[Any] = [0.0]
+        for name, weight in zip(self._figures, self.weights(batch, num_samples), strict=True):
+            sums += totals[name].detach(), weight
+        # Each product and each sum is a node for the backward pass, so a single term with the factor 1 gets none.
+        parts = [
+            totals[name] if type(factor) is float and factor == 1 else scaled(totals[name], factor)
+            for name, factor in zip(self.terms, factors, strict=True)
+        ]
+        sums[0] = reduce(add, parts)
+        return sums
 
     def means(self, sums: Mapping[str, float], num_samples: int) -> dict[str, float]:
         """The loss, its terms if there are several, the metrics, and those derived from them."""
@@ -138,10 +152,12 @@ class LossTerms:
             if isnan(weight):
                 raise self._invalid_weights("weights that are negative or not finite")
             found[name] = total / weight if weight else 0.0 if num_samples and name in self.terms else nan
-        loss = sum(found[name] for name in self.terms)
+        loss = sum(map(found.__getitem__, self.terms))
         if "loss" in found and len(self.terms) > 1:
             found[_MAIN] = found["loss"]
         means = {"loss": loss, **{name: mean for name, mean in found.items() if name != "loss"}}
+        if not self._has_derived:
+            return means
         try:
             self._derived = {name: float(value) for name, value in self._task.derived_metrics(means).items()}
         except Exception as error:

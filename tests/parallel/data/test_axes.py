@@ -28,7 +28,7 @@ from hpctrain.run.votes import Votes
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
-from hpctrain.train.step import train_step
+from hpctrain.train.step import JobStep
 
 STEPS, SAMPLES = 4, 24
 STRATEGIES: Mapping[str, dict[str, object]] = {
@@ -105,7 +105,7 @@ def train(engine: Engine, plan: Plan, line: int, clip_norm: float) -> dict[str, 
         random = np.random.default_rng([line, step])
         inputs, targets = random.normal(size=(SAMPLES, 5)), random.integers(0, 3, SAMPLES)
         batch = Batch(inputs[mine], targets[mine], np.arange(SAMPLES)[mine], SAMPLES, 0, step)
-        assert train_step(engine, synchronizer, batch, 0.1, timer, Votes()).is_finite
+        assert JobStep(engine, synchronizer, timer).run(batch, 0.1, Votes()).is_finite
     assert all("compares nothing" in text for text in told)
     with synchronizer.state.consensus():
         return {name: array.copy() for name, array in weights_of(engine).items()}

@@ -11,7 +11,7 @@ from torch.utils.checkpoint import checkpoint
 
 import hpctrain
 from hpctrain.model_parallel.checks.torch_recorded_pass import record_pass
-from hpctrain.train import trainer
+from hpctrain.train.step import JobStep
 
 pytestmark = [pytest.mark.on_gpu, pytest.mark.most_ranks(2)]
 
@@ -108,7 +108,7 @@ def slow(*values):
     ],
 )
 def test_trials_canaries_and_evaluations_fit_where_a_step_does(world, device, fit, monkeypatch, task, call, settings):
-    in_steps, between, train_step = [], [], trainer.train_step
+    in_steps, between, train_step = [], [], JobStep.run
 
     def note_peak(peaks):
         peaks.append(torch.cuda.max_memory_allocated())
@@ -120,7 +120,7 @@ def test_trials_canaries_and_evaluations_fit_where_a_step_does(world, device, fi
         note_peak(in_steps)
         return agreed
 
-    monkeypatch.setattr(trainer, "train_step", measured_step)
+    monkeypatch.setattr(JobStep, "run", measured_step)
     gc.collect()
     torch.cuda.reset_peak_memory_stats()
     result = fit(task(call), f"checkpoint.every_steps=1 {settings}")

@@ -38,7 +38,7 @@ from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.votes import Votes
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
-from hpctrain.train.step import train_step
+from hpctrain.train.step import JobStep
 
 SHAPE = 2, 37, 8
 """Of an image: cells of 4 rows for 9 ranks, and one row that the pools drop."""
@@ -152,7 +152,7 @@ def train(group: Group, library: str, settings: Parallel) -> tuple[list[float], 
         mine = block(len(whole), plan.num_replicas, axes["data"].rank // axes["domain"].size)
         inputs, targets = blocks.domain.cut(whole.inputs[mine], whole.targets[mine])
         batch = Batch(inputs, targets, whole.ids[mine], len(whole), 0, step)
-        sums = train_step(engine, synchronizer, batch, 0.1, timer, Votes()).sums
+        sums = JobStep(engine, synchronizer, timer).run(batch, 0.1, Votes()).sums
         assert sums.samples == len(whole)
         losses.append(sums.means()["loss"])
     with synchronizer.state.consensus():

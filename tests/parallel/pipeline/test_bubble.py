@@ -80,13 +80,14 @@ def test_replicas_without_micro_batches_have_no_step_to_show(group: Group) -> No
     assert (find_bubble(plan, settings, passes) is None) == (axes["data"].rank > 0)
 
 
+@pytest.mark.mpi(min_size=2)
 def test_passes_of_a_job_are_timed_while_they_run(
     world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Timed before they ran, they took microseconds, and stages seemed to wait for all of a step."""
     group, ends = world.group, []
     settings = ["model.engine=numpy", "model.kind=mlp", "model.hidden=[8,8,8]", "training.max_steps=1"]
-    settings += [f"parallel.pipeline={group.size}", f"parallel.cut={[3, 6, 9][: group.size - 1]}"] * (group.size > 1)
+    settings += [f"parallel.pipeline={group.size}", f"parallel.cut={[3, 6, 9][: group.size - 1]}"]
     trainer = trainer_of(load_job(None, settings), world, group.comm.gather_objects(tmp_path)[0])
     forward = trainer.engine.forward
     monkeypatch.setattr(trainer.engine, "forward", lambda *its: (forward(*its), ends.append(time.perf_counter()))[0])

@@ -31,7 +31,7 @@ from hpctrain.run.votes import Votes
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
-from hpctrain.train.step import train_step
+from hpctrain.train.step import JobStep
 
 STEPS, SAMPLES, LAST = 5, 26, 7
 """The last batch has 7 samples: fewer than there are micro-batches on some meshes."""
@@ -78,7 +78,7 @@ def train(
             inputs, targets = random.integers(0, TOKENS, (2, samples, 5))
         mine = block(samples, plan.num_readers, plan.axes["data"].rank)
         batch = Batch(inputs[mine], targets[mine], np.arange(samples)[mine], samples, 0, step)
-        losses.append(train_step(engine, synchronizer, batch, 0.01, timer, Votes()).sums.means()["loss"])
+        losses.append(JobStep(engine, synchronizer, timer).run(batch, 0.01, Votes()).sums.means()["loss"])
     with synchronizer.state.consensus():
         synchronizer.state.weights_sha256()  # raises where ranks differ in what they share
         named = dict(engine.model.named_parameters())

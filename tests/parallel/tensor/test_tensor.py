@@ -48,7 +48,7 @@ from hpctrain.run.votes import Votes
 from hpctrain.train.engines.build_loss import build_loss
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
-from hpctrain.train.step import train_step
+from hpctrain.train.step import JobStep
 
 STEPS, SAMPLES, LAST = 4, 13, 1
 """The last batch has one sample: some replicas have none."""
@@ -132,7 +132,7 @@ def train(
         inputs, targets = blocks.domain.cut(*samples_of(model, step))
         mine = block(len(inputs), plan.num_readers, plan.axes["data"].rank)
         batch = Batch(inputs[mine], targets[mine], np.arange(len(inputs))[mine], len(inputs), 0, step)
-        losses.append(train_step(engine, synchronizer, batch, 0.1, timer, Votes()).sums.means()["loss"])
+        losses.append(JobStep(engine, synchronizer, timer).run(batch, 0.1, Votes()).sums.means()["loss"])
     return losses, synchronizer, engine.model
 
 

@@ -7,7 +7,7 @@ import pytest
 from support.trainers import trainer_of
 
 from hpctrain.job.load import load_job
-from hpctrain.train.step import compute_outputs, evaluate
+from hpctrain.train.evaluation import compute_outputs, evaluate
 
 FEW = "data.test_fraction=0.005"
 MODELS = {

@@ -27,7 +27,7 @@ from hpctrain.run.votes import Votes
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
-from hpctrain.train.step import train_step
+from hpctrain.train.step import JobStep
 
 SAMPLES, MICRO_BATCHES, RATE = 5, 3, 0.1  # on several ranks some micro-batches are empty
 X, EXTRA, VALUES, WEIGHTS = np.random.default_rng(0).random((4, SAMPLES, 3))
@@ -84,7 +84,7 @@ def job_step(group: Group, engine: Engine, inputs: Any, targets: Any, shard: str
         plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.0, warn=print, division=ModelDivision
     )
     batch = Batch(inputs, targets, np.arange(SAMPLES)[group.rank :: group.size], SAMPLES, 0, 0)
-    return train_step(engine, synchronizer, batch, RATE, StepTimer(group.traffic), Votes()).sums, synchronizer
+    return JobStep(engine, synchronizer, StepTimer(group.traffic)).run(batch, RATE, Votes()).sums, synchronizer
 
 
 @pytest.mark.parametrize("nest", NESTS)

@@ -30,8 +30,9 @@ from hpctrain.train import balance
 from hpctrain.train.balance import RankTimes
 from hpctrain.train.engines import nn_engine
 from hpctrain.train.forecast import choose_strategy
+from hpctrain.train.non_finite import name_non_finite
 from hpctrain.train.resume import resume
-from hpctrain.train.step import name_non_finite, train_step
+from hpctrain.train.step import JobStep
 from hpctrain.train.trainer import Trainer
 
 
@@ -395,7 +396,7 @@ def test_a_batch_that_is_not_a_number_leaves_no_trace(
 
     def step(batch: Batch) -> dict[str, np.ndarray]:
         with np.errstate(invalid="ignore"):
-            train_step(trainer.engine, trainer.synchronizer, batch, 0.01, trainer.timer, Votes())
+            JobStep(trainer.engine, trainer.synchronizer, trainer.timer).run(batch, 0.01, Votes())
         return SavedState.of(world.group, trainer.synchronizer).values
 
     before = step(batches[0])

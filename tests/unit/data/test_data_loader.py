@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from hpctrain.data.batch import Batch
+from hpctrain.data.dataset import Dataset
 from hpctrain.data.loader import Loader, UnreadBatch
 from hpctrain.errors import DataError
 from hpctrain.layout.blocks import block
@@ -68,6 +69,24 @@ def test_an_epoch_is_the_same_in_any_world(open_ranks: Open, archive: str, size:
             assert (batch.epoch, batch.index) == (epoch, other.index)
         assert sorted(np.concatenate([batch.ids for batch in found])) == list(range(31))
         assert [len(batch) for batch in found] == [7, 7, 7, 7, 3]
+
+
+@pytest.mark.parametrize("has_free_core", [False, True])
+@pytest.mark.parametrize(("size", "partition"), [(1, "batch"), (3, "range"), (8, "batch")])
+def test_small_batches_in_memory_are_read_together(open_ranks, archive, monkeypatch, size, partition, has_free_core):
+    opened = open_ranks(size, partition=partition, source="npy", path=archive, test_fraction=0.0)
+    singly, together = loaders(opened), loaders(opened, is_in_memory=lambda: True, has_free_core=has_free_core)
+
+    def contents(batches):
+        return [
+            (b.inputs.tolist(), b.targets.tolist(), b.ids.tolist(), b.global_size, b.epoch, b.index) for b in batches
+        ]
+
+    expected = [(contents(loader.epoch(2, 1)), contents(loader.evaluation(4))) for loader in singly]
+    reads, read = [], Dataset.read
+    monkeypatch.setattr(Dataset, "read", lambda dataset, ids: reads.append(ids) or read(dataset, ids))
+    assert [(contents(loader.epoch(2, 1)), contents(loader.evaluation(4))) for loader in together] == expected
+    assert len(reads) == 2 * size
 
 
 def test_each_epoch_has_its_own_order_unless_not_shuffled(open_ranks: Open, archive: str) -> None:

@@ -42,7 +42,7 @@ from hpctrain.run.saving.model_state import ModelState
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.votes import Votes
 from hpctrain.train.engines.nn_engine import NnEngine
-from hpctrain.train.step import train_step
+from hpctrain.train.step import JobStep
 
 MODELS = {  # of 14 blocks and more
     "mlp": Model(kind="mlp", hidden=[13, 7, 11, 5], dropout=0.2),
@@ -146,7 +146,7 @@ def train(
         mine = slice(own[0].start, own[-1].stop) if own else slice(0, 0)
         batch = Batch(inputs[mine], targets[mine], np.arange(size)[mine], size, 0, step)
         timer = StepTimer(synchronizer.plan.world.traffic)
-        losses.append(train_step(engine, synchronizer, batch, 0.01, timer, Votes()).sums.means()["loss"])
+        losses.append(JobStep(engine, synchronizer, timer).run(batch, 0.01, Votes()).sums.means()["loss"])
     return losses
 
 

@@ -179,7 +179,7 @@ def test_the_overhead_of_a_step_with_many_samples_is_timed_with_few(
     job = load_job(None, ["model.kind=mlp", "model.hidden=[20]", "model.engine=numpy"])
     blocks, alone, sizes = create_model(job, digits), Group(Solo()), set()
     long = replace(measure_blocks(BuiltInWorkload(job, digits, alone), blocks, 3, False)[0], forward=1.0, update=0.0)
-    monkeypatch.setattr(step_overhead, "train_step", lambda engine, distribution, batch, *_: sizes.add(len(batch.ids)))
+    monkeypatch.setattr(step_overhead.JobStep, "run", lambda step, batch, *_: sizes.add(len(batch.ids)))
     measure_overhead(BuiltInWorkload(job, digits, alone), blocks, [long], 1000, 3, 1e9)
     assert sizes == {3 * 2}
 
