@@ -1,25 +1,22 @@
-"""Joins CuPy's views that follow each other in a flat buffer, so that one kernel serves them all."""
+"""Joins the views of NumPy or CuPy that follow each other in a flat buffer, so that one kernel serves them all."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any
 
-from hpctrain.arrays.library import namespace_of, package_of
+import numpy as np
+
+from hpctrain.arrays.library import namespace_of
 
 Row = Sequence[Any]
 """Arrays of equal size that belong together, such as a parameter, its gradient and its state."""
 
 
 def joined(rows: Sequence[Row]) -> Sequence[Row]:
-    """Rows with the same elements, in which those whose arrays are all adjacent have become one, of 1-D views.
-
-    Rows on the host stay as they are: a call costs little there.
-    """
-    if not rows or package_of(rows[0][0]) != "cupy":
-        return rows
+    """Rows with the same elements, in which those whose arrays are all adjacent have become one, of 1-D views."""
     runs: list[list[Row]] = []
-    for row in sorted((row for row in rows if row[0].size), key=lambda row: row[0].data.ptr):
+    for row in sorted((row for row in rows if row[0].size), key=lambda row: _address(row[0])):
         if runs and all(map(_are_adjacent, runs[-1][-1], row)):
             runs[-1].append(row)
         else:
@@ -29,7 +26,18 @@ def joined(rows: Sequence[Row]) -> Sequence[Row]:
 
 def _are_adjacent(first: Any, second: Any) -> bool:
     are_alike = first.dtype == second.dtype and first.flags.c_contiguous and second.flags.c_contiguous
-    return bool(are_alike and first.data.mem is second.data.mem and first.data.ptr + first.nbytes == second.data.ptr)
+    return bool(are_alike and _memory(first) is _memory(second) and _address(first) + first.nbytes == _address(second))
+
+
+def _address(array: Any) -> int:
+    return int(array.ctypes.data if isinstance(array, np.ndarray) else array.data.ptr)
+
+
+def _memory(array: Any) -> object:
+    """What owns the memory of an array."""
+    if not isinstance(array, np.ndarray):
+        return array.data.mem
+    return array if array.base is None else array.base
 
 
 def _as_one(run: Sequence[Row]) -> Row:

@@ -8,6 +8,7 @@ from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
+Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 def has_work(part: object, default: Callable[..., Any]) -> bool:
@@ -23,3 +24,17 @@ def within(context: Callable[[], AbstractContextManager[object]], function: Call
             return function(*args, **kwargs)
 
     return call
+
+
+def idle(method: Method) -> Method:
+    """Decorator: the method changes nothing. It returns None, its argument or an empty context.
+
+    A subclass that overrides the method does not inherit the mark.
+    """
+    vars(method)["is_idle"] = True
+    return method
+
+
+def unless_idle(method: Method) -> Method | None:
+    """The method, or None if calling it would have no effect."""
+    return None if getattr(method, "is_idle", False) else method

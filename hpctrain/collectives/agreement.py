@@ -87,9 +87,9 @@ def require_same_call(
         raise DifferentCallsError.between((yield from all_gather_text_steps(comm, call)), problem)
 
 
-def moments(number: float) -> tuple[float, float]:
-    """What a rank adds to a sum over ranks, so that `are_equal` can tell whether all have the same `number`."""
-    return number, number * number
+def moments(*numbers: float) -> list[float]:
+    """Two terms for each number, whose sums over ranks let `are_equal` tell whether all ranks have the same number."""
+    return [term for number in numbers for term in (number, number * number)]
 
 
 def are_equal(num_ranks: float, sums: Sequence[float], tolerance: float = _ROUNDING) -> bool:

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from types import CodeType, FrameType
 from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
@@ -167,13 +168,14 @@ class Calls:
         words = self.words(name, "", user_frame(sys._getframe(1)))
         return self._begin(0, 0, NOBODY, words, self._not_counted)
 
-    def training(self, name: str, step: int) -> Call:
-        """Record that this rank reaches this part of a training step, from 1, in which all ranks meet; 0: they do not.
+    def training(self, name: str) -> Callable[[int], Call]:
+        """A function that records that this rank reaches this part of a training step, from the user's current line.
 
-        It may contain other calls, whose seconds are counted; its own are not.
+        It takes the number of the step, from 1, in which all ranks meet; 0: they do not. The part may contain other
+        calls, whose seconds are counted; its own are not.
         """
         words = self.words(name, "", user_frame(sys._getframe(1)), group=self._group + TRAINING)
-        return self._begin(step, 0, NOBODY, words, self._not_counted)
+        return partial(self._begin, num_bytes=0, peer=NOBODY, words=words, traffic=self._not_counted)
 
     def setup(self, name: str) -> Call:
         """Record a set-up operation of the group's communicator with all its ranks.

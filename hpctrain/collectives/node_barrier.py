@@ -79,8 +79,8 @@ class NodeBarrier:
         Data that a rank wrote to shared memory before are visible to the others afterwards. Raises CommunicationError
         on all ranks if their fingerprints differ: each rank then sees a different one.
         """
-        turn, arrival = self.arrive(fingerprint)
-        self.leave(turn, arrival)
+        if self._others:
+            self.leave(*self.arrive(fingerprint))
 
     def with_sum(self, fingerprint: int, length: int, dtype: np.dtype[Any], op: Op) -> Callable[[np.ndarray], None]:
         """A `wait` that also combines an array of all ranks in place, in the order of ranks: an all-reduce.

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import mmap
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import cache
 
 import numpy as np
@@ -45,11 +45,6 @@ class CopyOnWrite:
         found: np.ndarray = (kinds == _OWN_COPY[0]) | (kinds == _OWN_COPY[1])
         return found
 
-    def is_written(self, pagemap: int) -> bool:
-        """Whether any page is `written`. For a small file this takes a fraction of NumPy's time."""
-        entries = os.pread(pagemap, self._entries.nbytes, self._offset)
-        return bool(entries[_HIGHEST_BYTE::8].translate(None, _NOT_OWN_COPY))
-
     def write_back(self, shared: np.ndarray, pagemap: int) -> None:
         """Move the `written` pages to the shared bytes of the file."""
         pages = self.written(pagemap)
@@ -70,6 +65,15 @@ class CopyOnWrite:
         """Discard this rank's copies of `pages`, 1-D bool, and show the shared pages again."""
         for start, stop in runs(pages):
             self._memory.madvise(mmap.MADV_DONTNEED, start * mmap.PAGESIZE, (stop - start) * mmap.PAGESIZE)
+
+
+def written_views(views: Iterable[CopyOnWrite], pagemap: int) -> list[CopyOnWrite]:
+    """The views of which any page is `written`. For small files this takes a fraction of NumPy's time."""
+    return [
+        view
+        for view in views
+        if os.pread(pagemap, view._entries.nbytes, view._offset)[_HIGHEST_BYTE::8].translate(None, _NOT_OWN_COPY)
+    ]
 
 
 def open_pagemap() -> int:

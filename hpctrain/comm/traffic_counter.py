@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
 
@@ -32,14 +32,28 @@ class TrafficCounter:
         if self.on_timed is not None:
             self.on_timed(start, seconds)
 
-    @contextmanager
-    def timed(self) -> Iterator[None]:
-        """Count the seconds of a block as communication."""
+    def run(self, communicate: Callable[..., object], *arguments: object) -> None:
+        """Call a function, and count its seconds as communication."""
         start = time.perf_counter()
         try:
-            yield
+            communicate(*arguments)
         finally:
             self.add(start, time.perf_counter() - start)
+
+    def timed(self) -> AbstractContextManager[None]:
+        """Count the seconds of a block as communication."""
+        return _TimedBlock(self)
+
+
+class _TimedBlock:
+    def __init__(self, traffic: TrafficCounter) -> None:
+        self._traffic = traffic
+
+    def __enter__(self) -> None:
+        self._start = time.perf_counter()
+
+    def __exit__(self, *_: object) -> None:
+        self._traffic.add(self._start, time.perf_counter() - self._start)
 
 
 class MeteredCollectives:

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.freed_memory import give_back_freed_memory
+from hpctrain.base.composing import idle
 from hpctrain.base.notes import warn_caller
 from hpctrain.collectives.broadcast.hierarchical import from_first_node
 from hpctrain.errors import ModelError
@@ -80,6 +81,9 @@ class NnTrainable:
         self._gradients: dict[int, Any] = {}  # for each parameter, its view of a gradient buffer
         self.buckets = [self._fill_bucket(slots, plan) for slots in self._cuts]
         self.owned = [plan.partition.owned(len(b.weights), b.weights.itemsize) for b in self.buckets]
+        self._owned_buffers = [bucket.gradient_buffer for bucket in self.buckets]
+        if not self._transient:
+            self._owned_buffers = [buffer[owned] for buffer, owned in zip(self._owned_buffers, self.owned, strict=True)]
         shapes = {name: parameter.value.shape for name, parameter in self._named}
         memory = plan.state_memory([len(bucket.weights) for bucket in self.buckets], self.owned)
         keeps_state = memory.is_whole or plan.partition.is_sharded  # otherwise the ranks that update keep it
@@ -223,6 +227,7 @@ class NnTrainable:
     def complete_buffers(self) -> None:
         """Does nothing: layers add to them."""
 
+    @idle
     def end_failed_pass(self) -> None:
         """Does nothing: the next pass notices it, in the same thread."""
 
@@ -237,8 +242,9 @@ class NnTrainable:
 
     def hand_back(self, notes: Notes) -> None:
         """Gradients are views of the gradient buffers. Raises ModelError if the loop has not cleared them."""
-        num_left, num_ranks = notes
-        check_cleared(int(num_left), int(num_ranks), self._uses_up)
+        num_left, num_ranks = notes.tolist()
+        if num_left:
+            check_cleared(int(num_left), int(num_ranks), self._uses_up)
         self._are_means = True
 
     def take_changes(self) -> None:
@@ -269,13 +275,11 @@ class NnTrainable:
 
     def owned_buffers(self) -> Sequence[Any]:
         """For temporary buffers only this part is kept."""
-        if self._transient:
-            return [bucket.gradient_buffer for bucket in self.buckets]
-        return [bucket.gradient_buffer[owned] for bucket, owned in zip(self.buckets, self.owned, strict=True)]
+        return [*self._owned_buffers]
 
     def owned_gradients(self) -> Sequence[Any]:
         """The owned parts of the buffers, which have the dtype of the weights."""
-        return self.owned_buffers()
+        return [*self._owned_buffers]
 
     def owned_weights(self) -> Sequence[Any]:
         """Views of the buckets, or the only parts that are kept."""
@@ -304,6 +308,7 @@ class NnTrainable:
         for parameter, _, value in self._weights:
             parameter.value = value
 
+    @idle
     def begin_update(self, number: int, gradients: Sequence[Any]) -> None:
         """Does nothing: the optimizer makes the whole update."""
 

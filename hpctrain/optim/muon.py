@@ -97,7 +97,7 @@ class Muon(AdamW):
 
     def _update_all(self) -> None:
         named = dict(self.parameters)
-        self._update_parts((name, parameter) for name, parameter in self.parameters if name not in self.matrices)
+        self._update_parts([(name, parameter) for name, parameter in self.parameters if name not in self.matrices])
         steps = {}
         for name in self.matrices:
             _, gradient, mean, _ = self._own(name, named[name])

@@ -8,9 +8,10 @@ from __future__ import annotations
 import copy
 from abc import ABC, abstractmethod
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Protocol, Self
+from functools import partial
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol, Self, TypeVar
 
 import numpy as np
 
@@ -21,6 +22,7 @@ from hpctrain.errors import CheckpointMismatchError
 
 Array = Any
 """A numpy.ndarray or cupy.ndarray. Gradients and state have the dtype of the parameter that they belong to."""
+T = TypeVar("T")
 StepHook = Callable[["Optimizer", tuple[Any, ...], dict[str, Any]], object]
 
 # Number of elements processed at once: with their gradients and state they stay in a core's cache for all operations,
@@ -51,6 +53,39 @@ class RemovableHandle:
     def remove(self) -> None:
         """Remove the hook; a second call does nothing."""
         self.hooks_dict_ref().pop(self.id, None)
+
+
+class _UpdateBlock(NamedTuple):
+    """The 1-D views for one call of `Optimizer._update`."""
+
+    lr_factor: float
+    value: Array
+    gradient: Array
+    slots: list[Array]
+    decayed: Array
+    scratch: Array
+
+
+class _Views(Generic[T]):
+    """Views of arrays, which are made again only if an array has been replaced."""
+
+    def __init__(self) -> None:
+        self._key: object = None
+        self._arrays: Sequence[Array] = ()  # while they exist, no other array gets one of the ids in the key
+        self._views: list[T] = []
+
+    def of(self, arrays: Sequence[Array], layout: object, make: Callable[[], Iterable[T]]) -> list[T]:
+        """The result of `make`, which depends only on `layout` and on which `arrays` these are."""
+        key = [*map(id, arrays)], layout
+        if key != self._key:
+            self._arrays, self._views = arrays, [*make()]
+            are_contiguous = all(array.flags.c_contiguous for array in arrays)  # else a flat array is a copy
+            self._key = key if are_contiguous else None
+        return self._views
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy is empty, because copied views would not belong to the copied arrays."""
+        return _Views, ()
 
 
 class Optimizer(ABC):
@@ -101,6 +136,11 @@ class Optimizer(ABC):
             for key, value in values.items()
         }
         self._scratch = _scratch([parameter.value for _, parameter in parameters])
+        self._forget_views()
+
+    def _forget_views(self) -> None:
+        self._blocks: _Views[_UpdateBlock] = _Views()
+        self._joined_gradients: _Views[Sequence[Array]] = _Views()
 
     def step(self) -> None:
         """Update all parameters in place from their gradients.
@@ -117,25 +157,29 @@ class Optimizer(ABC):
     def _update_all(self) -> None:
         self._update_parts(self.parameters)
 
-    def _update_parts(self, parameters: Iterable[tuple[str, ValueAndGradient]]) -> None:
+    def _update_parts(self, parameters: Sequence[tuple[str, ValueAndGradient]]) -> None:
         """Update this rank's part of each."""
+        arrays = [parameter.value for _, parameter in parameters]
+        arrays += [self.gradients.get(name, parameter.gradient) for name, parameter in parameters]
+        layout = [*self.parts.values(), *self.lr_factors.items()]
+        blocks = self._blocks.of(arrays, layout, partial(self._cut_blocks, parameters))
+        for lr_factor, value, gradient, slots, decayed, scratch in blocks:
+            if self.weight_decay:
+                _add_decay(gradient, value, self.weight_decay, decayed)
+            self._update(value, decayed if self.weight_decay else gradient, slots, scratch, self.lr * lr_factor)
+
+    def _cut_blocks(self, parameters: Sequence[tuple[str, ValueAndGradient]]) -> Iterator[_UpdateBlock]:
+        """Parameters that follow each other in a bucket share blocks."""
         by_factor: dict[float, list[list[Array]]] = {}
         for name, parameter in parameters:
             by_factor.setdefault(float(self.lr_factors.get(name, 1.0)), []).append(self._own(name, parameter))
         for factor, parts in by_factor.items():
             for flat in joined(parts):
-                self._update_in_blocks(flat, self.lr * factor)
-
-    def _update_in_blocks(self, flat: Sequence[Array], lr: float) -> None:
-        scratch = self._scratch[flat[0].dtype]
-        block = scratch.shape[1]
-        for start in range(0, flat[0].size, block):
-            value, gradient, *slots = (array[start : start + block] for array in flat)
-            decayed, free = scratch[:, : value.size]
-            if self.weight_decay:
-                _add_decay(gradient, value, self.weight_decay, decayed)
-                gradient = decayed
-            self._update(value, gradient, slots, free, lr)
+                scratch = self._scratch[flat[0].dtype]
+                length = scratch.shape[1]
+                for start in range(0, flat[0].size, length):
+                    value, gradient, *slots = (array[start : start + length] for array in flat)
+                    yield _UpdateBlock(factor, value, gradient, slots, *scratch[:, : value.size])
 
     def _lr_of(self, name: str) -> float:
         return self.lr * self.lr_factors.get(name, 1.0)
@@ -156,8 +200,8 @@ class Optimizer(ABC):
     def zero_grad(self) -> None:
         """Set the gradients of the parameters to 0. Call it before each batch, because a backward pass adds to them."""
         self.are_used_up = False
-        own = [[parameter.gradient] for name, parameter in self.parameters if name not in self.gradients]
-        for (gradient,) in joined(own):
+        own = [parameter.gradient for name, parameter in self.parameters if name not in self.gradients]
+        for (gradient,) in self._joined_gradients.of(own, (), lambda: joined([[gradient] for gradient in own])):
             gradient[...] = 0
 
     def state_dict(self) -> dict[str, Any]:
@@ -208,6 +252,7 @@ class Optimizer(ABC):
                 or it has one dimension and holds only the part that `step` updates.
         """
         self._state[key] = move(self._state[key])
+        self._forget_views()
 
     def over(self, parameters: Sequence[tuple[str, ValueAndGradient]]) -> Self:
         """Internal: return an optimizer with the same class and options for other parameters.
@@ -271,4 +316,4 @@ def _scratch(values: Sequence[Array]) -> dict[Any, Array]:
 
 
 def _block_length(longest: Array, total: int) -> int:
-    return max(1, min(longest.size, _BLOCK) if isinstance(longest, np.ndarray) else min(total, _BLOCK_OF_GPU))
+    return max(1, min(total, _BLOCK if isinstance(longest, np.ndarray) else _BLOCK_OF_GPU))

@@ -69,5 +69,6 @@ class OptionsChecksum:
             if name not in _OF_SCHEDULERS and (_is_real(type(value)) or not hasattr(value, "item"))
         ]
         if values != self._values:
-            self._values, self._checksum = values, crc32(as_text(values).encode()) & 0xFFFF
+            texts = [value if value is None or type(value) is float else as_text(value) for value in values]
+            self._values, self._checksum = values, crc32(repr(texts).encode()) & 0xFFFF
         return self._checksum

@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
+from hpctrain.base.composing import idle
+
 if TYPE_CHECKING:
     from hpctrain.parallel.meetings import Meetings
     from hpctrain.parallel.plan import Plan
@@ -72,16 +74,20 @@ class Division:
 
     # The step
 
+    @idle
     def add_stages(self, notes: Notes) -> None:
         """After the mean over replicas, add the gradients of weights that several stages use."""
 
+    @idle
     def complete(self, gradients: Sequence[Any]) -> None:
         """Combine the gradients of each bucket over the ranks that compute layers together, in place."""
 
+    @idle
     def counted(self, gradients: Sequence[Any]) -> Sequence[Any]:
         """The gradients of each bucket without those that are `counted_elsewhere`. This rank alone."""
         return gradients
 
+    @idle
     def stepping(self, action: str) -> AbstractContextManager[object]:
         """Context in which parameters are the plain parts of this rank. Raises ModelError if `action` differs."""
         return nullcontext()
@@ -89,9 +95,11 @@ class Division:
     def announce_refusal(self, message: str) -> None:
         """Let the other ranks learn of an error that only this one may raise. This rank alone."""
 
+    @idle
     def copy_updated(self) -> None:
         """Copy updated weights to the other stages that use them."""
 
+    @idle
     def note_new_weights(self, action: str) -> None:
         """This action may have changed weights."""
 

@@ -24,6 +24,8 @@ _TO_NORM = 1e-6  # as in torch.nn.utils.clip_grad_norm_, so that results stay th
 
 Number = Any
 """A float, or a 0-D float64 array on a device."""
+LocalNorms = Any
+"""A list with the norm of each bucket; on a device, the sum of their squares as a `Number`."""
 
 
 def stays_on_device(plan: Plan) -> bool:
@@ -37,21 +39,27 @@ def on_device(plan: Plan) -> AbstractContextManager[object]:
     return nullcontext() if like is None else device_arrays_of(like).on_gpu_of(like)
 
 
-def gradient_norm(plan: Plan, gradients: Sequence[Any]) -> Number:
-    """The Euclidean norm of the whole gradient, bitwise identical on every rank. All ranks.
+def local_norms(plan: Plan, gradients: Sequence[Any]) -> LocalNorms:
+    """What this rank contributes to `gradient_norm`. This is the pass over the gradients.
 
     `gradients`: 1-D arrays for what this rank's optimizer updates. If several stages, or several ranks on
     `plan.parts_axis`, have the same parameter, only one of them includes it.
     """
     if stays_on_device(plan):
+        with on_device(plan):
+            return _sum_of_squares(plan.device_array, gradients)
+    return [library_of(gradient).norm(gradient) for gradient in gradients]
+
+
+def gradient_norm(plan: Plan, local: LocalNorms) -> Number:
+    """The Euclidean norm of the whole gradient, bitwise identical on every rank. All ranks."""
+    if stays_on_device(plan):
         is_divided = plan.execution_mode.together and not isinstance(plan.partition, ReplicatedPartition)
-        total = _sum_of_squares(plan.device_array, gradients)
-        if isinstance(plan.partition, ShardedPartition) and plan.partition.num_groups > 1:
-            total /= plan.partition.num_groups
+        total = local / (plan.partition.num_groups if isinstance(plan.partition, ShardedPartition) else 1)
         for axis in (*["data"] * is_divided, "pipeline", plan.parts_axis):
             plan.axes[axis].all_reduce(total.reshape(1), Op.SUM, STABLE)
         return total**0.5
-    norms = np.array([library_of(gradient).norm(gradient) for gradient in gradients])
+    norms = np.array(local)
     squares = norms * norms
     # first over a stage, because each divides its weights in its own way
     if not isinstance(plan.partition, ReplicatedPartition):
@@ -110,18 +118,3 @@ def not_updated(buffers: Sequence[Any], owned: Sequence[slice], updated: Sequenc
     """
     for buffer, own, gradient in zip(buffers, owned, updated, strict=False):
         yield from [buffer[: own.start], buffer[own.stop :]] if gradient.dtype == buffer.dtype else [buffer]
-
-
-def sum_of_norms(plan: Plan, gradients: Sequence[Any]) -> Number:
-    """A number that is finite if the averaged gradients on this rank are, and their squares, which optimizers compute.
-
-    `gradients`: 1-D arrays for what its optimizer updates. With a loss scale it is always 0: `Precision` handles
-    overflows.
-    """
-    if plan.precision.scales:
-        return 0.0
-    with np.errstate(over="ignore", invalid="ignore"), on_device(plan):
-        means = plan.gradient_sync.reduced_gradients(gradients)
-        if stays_on_device(plan):
-            return _sum_of_squares(plan.device_array, means)
-        return sum((library_of(its).norm(its) for its in means), 0.0)

@@ -162,7 +162,7 @@ class Plan:
         assert self.messages
         return self.messages
 
-    @property
+    @cached_property
     def num_replicas(self) -> int:
         """Number of parts into which a batch is divided, each for one rank, or for the ranks of a "domain" group
         together.
@@ -175,20 +175,20 @@ class Plan:
         number = readers.rank * experts.size + experts.rank
         return number // shared_by, readers.size * experts.size // shared_by
 
-    @property
+    @cached_property
     def parts_axis(self) -> str:
         """The axis on which ranks have parts of the same parameters: of the two possible ones, a job uses at most
         one.
         """
         return max(("tensor", "experts"), key=lambda axis: self.axes[axis].size)
 
-    @property
+    @cached_property
     def passes_are_collective(self) -> bool:
         """Whether every rank must make every pass, even without samples, because others wait for it during the pass."""
         in_layers = self.parts_axis == "experts" or (self.has_sync_batch_norm and self.execution_mode.together)
         return self.weight_sync.passes_are_collective or in_layers
 
-    @property
+    @cached_property
     def carries_sums(self) -> bool:
         """Whether each average makes a short all-reduce of all ranks. Those of one node may share memory instead."""
         return self.is_plain and (self.world.num_nodes > 1 or not isinstance(self.partition, NodeSlices))
@@ -198,7 +198,7 @@ class Plan:
         """Number of backward passes of this rank in a step."""
         return sum(isinstance(its, (Backward, BackwardWeight)) for its in self.schedule)
 
-    @property
+    @cached_property
     def splits_backward(self) -> bool:
         """Whether this rank makes backward passes in halves."""
         return any(isinstance(its, BackwardWeight) for its in self.schedule)

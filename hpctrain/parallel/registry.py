@@ -162,8 +162,11 @@ def check_new(model: Any) -> None:
 
 def _check_known(optimizer: Any, *_: Any) -> None:
     """Runs before every step of any torch optimizer. Raises ModelError for optimizers that `distribute` did not get."""
+    is_known = False
     for entry in _MODELS.values():
-        if optimizer not in entry.optimizers:
+        if optimizer in entry.optimizers:
+            is_known = True
+        else:
             parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
             if name := entry.first_of(parameters):
                 raise ModelError(
@@ -171,7 +174,7 @@ def _check_known(optimizer: Any, *_: Any) -> None:
                     "optimizer was not passed to distribute(): pass all optimizers that will make steps, "
                     "distribute(model, [first, second])"
                 )
-    if optimizer not in _OTHERS and not any(optimizer in entry.optimizers for entry in _MODELS.values()):
+    if not is_known and optimizer not in _OTHERS:
         _check_new_layers(optimizer)
         _OTHERS.add(optimizer)
 

@@ -6,11 +6,12 @@ The record goes into the flight recorder, from which the stall watch reports ran
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack
 from functools import wraps
 from types import MethodType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
+from hpctrain.comm.flight_recorder import Call
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.parallel.memory import is_standard
 from hpctrain.parallel.plan import Plan
@@ -38,15 +39,15 @@ class StepHooks:
         self,
         optimizer: Any,
         before: Callable[[], None],
-        inside: Callable[[], None],
+        inside: Callable[[], None] | None,
         after: Callable[[bool], None],
-        around: Callable[[], AbstractContextManager[object]],
+        around: Callable[[], AbstractContextManager[object]] | None,
         for_all_ranks: Callable[[Closure], Closure],
         wrapped: Sequence[Any],
     ) -> None:
         """`after` is called with whether the step has raised an exception. Both and the step run in `around()`.
 
-        `inside` follows `before`, and counts as a part of the step.
+        `inside` follows `before`, and counts as a part of the step. It and `around` are None if they have no work.
         `for_all_ranks` returns a closure that the optimizer may call in its step, or raises ModelError.
         """
         self._for_all_ranks = for_all_ranks
@@ -62,7 +63,7 @@ class StepHooks:
         self._hooks = [begin, end]
         for inner in wrapped:
             self._hooks += [inner.register_step_pre_hook(self._begin), inner.register_step_post_hook(self._end)]
-        step = optimizer.step
+        step, is_surrounded = optimizer.step, around is not None
         self._own = vars(optimizer).get("step")  # a scheduler of torch may have set one
 
         @wraps(getattr(step, "__func__", step))
@@ -70,7 +71,7 @@ class StepHooks:
             if self._hooks:  # a scheduler's wrapper still calls this after `remove`
                 begin.hooks_dict_ref().move_to_end(begin.id)
             try:
-                if self._hooks and not self._depth and _has_closure(args, kwargs):
+                if (args or kwargs) and self._hooks and not self._depth and _has_closure(args, kwargs):
                     return self._step_with_closure(step, *args, **kwargs)
                 return step(*args, **kwargs)
             except CommunicationError:
@@ -81,7 +82,8 @@ class StepHooks:
                     self._after(True)
                 raise
             finally:
-                self._entered.close()
+                if is_surrounded:
+                    self._entered.close()
 
         if hasattr(optimizer, "param_groups"):  # of torch, whose compiler cannot follow how hooks exchange its tensors
             from hpctrain.torch_support.torch_autograd import eager
@@ -127,29 +129,31 @@ class StepHooks:
 
     def _begin(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if not self._depth:
-            if _has_closure(args[1:], kwargs):
+            if (args[1:] or kwargs) and _has_closure(args[1:], kwargs):
                 raise ModelError(
                     f"{type(optimizer).__qualname__}.step() got a closure that ranks cannot evaluate together: pass "
                     "it to step() of the optimizer that distribute() got"
                 )
-            self._entered.enter_context(self._around())
+            if self._around:
+                self._entered.enter_context(self._around())
             self._before()
         self._depth += 1
-        if self._depth == 1:
+        if self._depth == 1 and self._inside:
             self._inside()
 
     def _end(self, *_: Any) -> None:
         self._depth -= 1
         if not self._depth:
             self._after(False)
-            self._entered.close()
+            if self._around:
+                self._entered.close()
 
     def remove(self) -> None:
         """Remove the hooks; wrappers that others have added to the step since then remain."""
         while self._hooks:
             self._hooks.pop().remove()
-        self._before, self._after, self._around = lambda: None, lambda _: None, nullcontext  # they hold the buckets
-        self._inside = lambda: None
+        self._before, self._after = lambda: None, lambda _: None  # they hold the buckets
+        self._inside = self._around = None
         self._for_all_ranks = lambda closure: closure
         if vars(self._optimizer).get("step") is self._step:
             del self._optimizer.step
@@ -172,6 +176,10 @@ class StepCounter(Protocol):
     def num_steps(self) -> int:
         """Number of completed steps."""
 
+    @property
+    def phases(self) -> dict[str, Callable[[int], Call]] | None:
+        """What records each phase, by its name, if all steps have one call site; None: look it up each time."""
+
 
 S = TypeVar("S", bound=StepCounter)
 
@@ -182,7 +190,14 @@ def record_phase(name: str) -> Callable[[Callable[Concatenate[S, P], T]], Callab
     def decorate(method: Callable[Concatenate[S, P], T]) -> Callable[Concatenate[S, P], T]:
         @wraps(method)
         def recorded(self: S, *args: P.args, **kwargs: P.kwargs) -> T:
-            call = self.plan.world.calls.training(name, self.num_steps + 1 if self.plan.execution_mode.together else 0)
+            plan, phases = self.plan, self.phases
+            if phases is None:
+                begin = plan.world.calls.training(name)
+            elif name in phases:
+                begin = phases[name]
+            else:
+                begin = phases[name] = plan.world.calls.training(name)
+            call = begin(self.num_steps + 1 if plan.execution_mode.together else 0)
             index = call.index
             try:
                 return method(self, *args, **kwargs)
@@ -195,7 +210,7 @@ def record_phase(name: str) -> Callable[[Callable[Concatenate[S, P], T]], Callab
 
 
 class JoinHooks(Protocol):
-    """Additional work in a step if some ranks may have no batch.
+    """Additional work in a step if some ranks may have no batch. Otherwise an empty batch counts with a gradient of 0.
 
     Attributes:
         has_batch: whether this rank contributes its gradients, and the options of its optimizer.
@@ -214,21 +229,3 @@ class JoinHooks(Protocol):
 
     def begin_step(self, optimizer: Any, read: Sequence[Bucket]) -> None:
         """Called before a step of the optimizer; `read`: whose gradients may have been changed. All ranks."""
-
-
-class EvenSteps:
-    """Implements `JoinHooks`: a rank with an empty batch counts with a gradient of zero."""
-
-    has_batch = True
-
-    def before_send(self) -> None:
-        """Does nothing."""
-
-    def begin_average(self) -> None:
-        """Does nothing."""
-
-    def correct(self, means: Iterable[Any]) -> None:
-        """Does nothing: all workers have a batch."""
-
-    def begin_step(self, optimizer: Any, read: Sequence[Bucket]) -> None:
-        """Does nothing."""

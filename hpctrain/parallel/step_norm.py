@@ -6,13 +6,18 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
+
 from hpctrain.arrays.host_transfers import as_scalar
+from hpctrain.base.composing import unless_idle
 from hpctrain.errors import ModelError
 from hpctrain.parallel.division import Division
 from hpctrain.parallel.gradient_norm import (
+    LocalNorms,
     Number,
     clipping_factor,
     gradient_norm,
+    local_norms,
     multiply,
     norm_of_whole,
     not_updated,
@@ -32,6 +37,8 @@ class StepNorm:
     Attributes:
         is_wanted: whether the next step computes it in any case; alike on ranks that step together.
         known: the value of `for_host`, which the next step uses instead of computing it again.
+        measured: the result of `measure`, as long as the gradients are the same.
+        stays_on_device: whether norms do.
     """
 
     def __init__(
@@ -41,6 +48,9 @@ class StepNorm:
         self._clip_norm, self._read_gradients = clip_norm, read_gradients
         self.is_wanted = False
         self.known: float | None = None
+        self.measured: LocalNorms | None = None
+        self.stays_on_device = stays_on_device(plan)
+        self._reduced_gradients = unless_idle(plan.gradient_sync.reduced_gradients)
         self._last: Number = math.nan
         self._num_changes: int | None = None  # of the gradients of the last step, if its norm is not computed yet
         self._shown_factor: Number | None = None  # the clipping that 16-bit gradient buffers still lack
@@ -56,10 +66,20 @@ class StepNorm:
         """Whether the last step has left its norm to `of_last_step`."""
         return self._num_changes is not None
 
-    @property
-    def is_needed_on_host(self) -> bool:
-        """Whether the host would wait in the step for a norm that is on a device."""
-        return stays_on_device(self._plan) and (self._plan.precision.scales or self.is_wanted)
+    def measure(self, buffers: Sequence[Any], *, is_final: bool) -> Number:
+        """A number that is finite if this rank's averaged gradients are, and their squares, which optimizers compute.
+
+        With a loss scale it is always 0: `Precision` handles overflows. `buffers`: see `Trainable.owned_buffers`.
+        `is_final`: whether the step gets these very gradients, and so can clip them without another pass.
+        """
+        if self._plan.precision.scales:
+            return 0.0
+        if self._reduced_gradients:
+            buffers = self._reduced_gradients(buffers)
+        with np.errstate(over="ignore", invalid="ignore"):
+            local = local_norms(self._plan, buffers)
+        self.measured = local if is_final else None
+        return local if self.stays_on_device else sum(local, 0.0)
 
     def for_host(self, means: Sequence[Any]) -> Number:
         """The norm of the next step. The caller reads it with its other results, and sets `known`. All ranks."""
@@ -72,18 +92,19 @@ class StepNorm:
         `is_first`: whether no other optimizer has used them; a further one gets clipped gradients.
         """
         plan, precision = self._plan, self._plan.precision
-        gradients = plan.gradient_sync.reduced_gradients(means)
-        left_scale = self._scale_left_to(optimizer)
         if not (self._clip_norm or precision.scales or self.is_wanted):
+            self.measured = None
             if serves_loop and is_first:
-                self._put_off(means, optimizer, left_scale)
+                self._put_off(means, optimizer)
             return True
 
         # Clip what the optimizer gets, and what else the loop can read.
+        gradients = plan.gradient_sync.reduced_gradients(means)
         norm, self.known = self.known, None
         with on_device(plan):
             if norm is None:
-                norm = self._unscaled(gradients) / left_scale
+                norm = self._unscaled(gradients) / self._scale_left_to(optimizer)
+            self.measured = None
             factor = clipping_factor(norm, self._clip_norm)
             multiply(gradients, factor / precision.loss_scale)
             if self._read_gradients and isinstance(gradients, WideGradients):
@@ -129,27 +150,30 @@ class StepNorm:
         with on_device(self._plan):
             if self._read_gradients:
                 return norm_of_whole(self._plan, self._buffers)
-            return gradient_norm(self._plan, self._counted(means))
+            return gradient_norm(self._plan, local_norms(self._plan, self._counted(means)))
 
     def _scale_left_to(self, optimizer: Any) -> Number:
         """GradScaler lets fused optimizers unscale their gradients."""
         scale = getattr(optimizer, "grad_scale", None)
         if scale is None:
             return 1.0
-        return as_scalar(scale) if stays_on_device(self._plan) else float(scale)
+        return as_scalar(scale) if self.stays_on_device else float(scale)
 
-    def _put_off(self, means: Sequence[Any], optimizer: Any, left_scale: Number) -> None:
+    def _put_off(self, means: Sequence[Any], optimizer: Any) -> None:
         """A loop may ask for the norm after the step: compute it now only if the gradients will be gone. All ranks."""
         is_scaled = getattr(optimizer, "grad_scale", None) is not None
         is_overwritten = is_scaled or getattr(optimizer, "defaults", {}).get("nesterov")
         are_copies = self._plan.precision.sixteen_bits and not self._read_gradients
         if (is_overwritten or are_copies) and self._has_means:
-            self._last, self._num_changes = self.of(means) / left_scale, None
+            self._last, self._num_changes = self.of(means) / self._scale_left_to(optimizer), None
         else:
             self._last, self._num_changes = math.nan, self._trainable.num_gradient_changes()
 
     def _unscaled(self, gradients: Sequence[Any]) -> Number:
-        return gradient_norm(self._plan, self._counted(gradients)) / self._plan.precision.loss_scale
+        local = self.measured
+        if local is None:
+            local = local_norms(self._plan, self._counted(gradients))
+        return gradient_norm(self._plan, local) / self._plan.precision.loss_scale
 
     def _counted(self, gradients: Sequence[Any]) -> Sequence[Any]:
         if isinstance(gradients, WideGradients):

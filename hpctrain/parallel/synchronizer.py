@@ -9,6 +9,7 @@ Parameters are views of flat buckets. A step passes through these methods:
 4. `_after_step`: every rank gets the weights that the others have updated.
 
 The `Plan` decides what replicas send each other. If ranks also divide the model, a `Division` adds what that needs.
+Most of their methods have no work for a given model, so a step calls only those in its `OptionalWork`.
 """
 
 from __future__ import annotations
@@ -27,10 +28,7 @@ from hpctrain.parallel.checks.agreement import OptionAgreement
 from hpctrain.parallel.checks.verify import Verification
 from hpctrain.parallel.distributed_state import DistributedState
 from hpctrain.parallel.division import Division
-from hpctrain.parallel.gradient_norm import (
-    Number,
-    sum_of_norms,
-)
+from hpctrain.parallel.gradient_norm import Number
 from hpctrain.parallel.memory import why_not_standard
 from hpctrain.parallel.metric_sums import CarriedSums
 from hpctrain.parallel.optimizers.divisions import warn_of_model_use
@@ -42,9 +40,10 @@ from hpctrain.parallel.optimizers.replicas_only import (
     refuse_wrappers,
     wrapped_optimizers,
 )
+from hpctrain.parallel.optional_work import OptionalWork
 from hpctrain.parallel.partial_state import by_every_name
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.step_hooks import Closure, EvenSteps, JoinHooks, StepHooks, record_phase
+from hpctrain.parallel.step_hooks import Closure, JoinHooks, StepHooks, record_phase
 from hpctrain.parallel.step_norm import StepNorm
 from hpctrain.parallel.trainable import (
     STEP,
@@ -61,7 +60,10 @@ from hpctrain.parallel.trainable import (
 )
 
 if TYPE_CHECKING:
+    from hpctrain.comm.flight_recorder import Call
     from hpctrain.job.settings import Parallel
+
+_NO_CONTEXT = nullcontext()
 
 
 class Synchronizer:
@@ -80,9 +82,9 @@ class Synchronizer:
         num_steps: steps made by the first optimizer.
         settings: from which the plan was built; None for a plan of the user.
         privacy: makes the passes of a step instead of the schedule, in a differentially private run.
+        phases: see `StepCounter`.
         serves_loop: whether a user's code has the model; see `serve_loop`. The remaining attributes are for such code.
-        join_hooks: which ranks have a batch.
-        loop_state: of a torch module.
+        join_hooks: which ranks have a batch, if some may have none.
         unfreezing: of a torch module with frozen parameters.
         after_first_step: checks what the loop has done with the model since `distribute`.
         chunks: kept for `forward_backward`, from its first call on.
@@ -115,6 +117,7 @@ class Synchronizer:
         if plan.precision.sixteen_bits and plan.world.rank == 0:
             warn_of_model_use(model, self.optimizers, warn)
         temporary = plan.gradient_sync.temporary_buffers
+        self._has_temporary_buffers = temporary is not None
         self._sends_each_pass = bool(temporary and not temporary.last_for_step)
         self._allows_closures = plan.makes_whole_steps and read_gradients
         if not self._allows_closures:
@@ -124,8 +127,8 @@ class Synchronizer:
         self.settings: Parallel | None = None
         self.privacy: PrivatePasses | None = None
         self.serves_loop = False
-        self.join_hooks: JoinHooks = EvenSteps()
-        self.loop_state: LoopState | None = None
+        self.join_hooks: JoinHooks | None = None
+        self._loop_state: LoopState | None = None
         self.unfreezing: FrozenParameters | None = None
         self.after_first_step: Callable[[Synchronizer], None] | None = None
         self.chunks: object = None
@@ -135,6 +138,7 @@ class Synchronizer:
 
         # Where the current step is.
         self.num_steps = 0
+        self.phases: dict[str, Callable[[int], Call]] | None = {}
         self._passes = 0  # number of backward passes since the last step
         self._is_in_batch = False  # whether `forward_backward` is making its passes
         self._started = False  # whether some gradient buffer is being averaged
@@ -149,7 +153,7 @@ class Synchronizer:
         # Move the parameters into buckets.
         self._may_assign = bool(why_not_standard(model, optimizer))  # whether a step may set `p.data`
         self._trainable = trainable = trainable_of(model, self.optimizers, plan, warn)
-        self._options = OptionAgreement(self.optimizers, plan, trainable, lambda: self.num_steps)
+        self._options = OptionAgreement(self.optimizers, plan, trainable, self)
         self.parts = by_every_name(model, plan.parts)
         self.division = division(plan, model, trainable)
         self.state = DistributedState(self)
@@ -164,6 +168,7 @@ class Synchronizer:
         plan.weight_sync.attach(trainable.buckets)
 
         # Follow backward passes and steps.
+        self._compose()
         trainable.watch_backward(BackwardHooks(self._begin_pass, self._fill, self._end_pass, self.drop_pass))
         if queue := plan.gradient_sync.device_queue:
             in_step = [group for axis, group in plan.axes.items() if axis != "data"]
@@ -172,6 +177,18 @@ class Synchronizer:
         self._step_hooks: list[StepHooks] = []
         for number in range(len(self.optimizers)):
             self._hook_optimizer(number)
+
+    def _compose(self) -> None:
+        """Choose the optional parts of a step; again whenever a caller adds a component."""
+        self._work = OptionalWork.compose(
+            self.plan,
+            self._trainable,
+            self.division,
+            self._options,
+            self._verification,
+            self._loop_state,
+            serves_loop=self.serves_loop,
+        )
 
     def expect_schedule(self, plan: Plan) -> None:
         """Say which passes the next steps make: those of its own plan, or of `Plan.with_micro_batches`."""
@@ -189,9 +206,10 @@ class Synchronizer:
         before, after = partial(self._before_step, number), partial(self._after_step, number)
         wrapped = wrapped_optimizers(optimizer, self.optimizers)
         closure = partial(self._common_closure, optimizer)
-        steps = StepHooks(
-            optimizer, before, partial(self._begin_update, number), after, self._stepping, closure, wrapped
-        )
+        updates_inside = self._work.begin_update or self.plan.precision.sixteen_bits
+        inside = partial(self._begin_update, number) if updates_inside else None
+        around = self._stepping if self._work.stepping else None
+        steps = StepHooks(optimizer, before, inside, after, around, closure, wrapped)
         self._handles.append(steps)
         self._step_hooks.append(steps)
         if has_modes(optimizer) and not self.plan.updates_whole_parameters:
@@ -199,16 +217,17 @@ class Synchronizer:
 
     def _common_closure(self, optimizer: Any, closure: Closure) -> Closure:
         """Return a closure with the same loss on all ranks; its backward pass averages the gradients."""
-        if not self._allows_closures or self.privacy or not isinstance(self.join_hooks, EvenSteps):
+        if not self._allows_closures or self.privacy or self.join_hooks:
             raise closure_error(optimizer)
         return lambda *args, **kwargs: mean_loss(self.plan.world, closure(*args, **kwargs))
 
     def serve_loop(self, model: Any) -> None:
         """A user's loop trains `model`, of which this rank may have a stage, and may use its gradients. All ranks."""
-        self.serves_loop = True
+        self.serves_loop, self.phases = True, None
         self._loop_gradients = self._trainable.serve_loop(model, self, are_whole=self._read_gradients)
         if self._loop_gradients:
             self.division.serve_loop(self._loop_gradients.meetings)
+        self._compose()
 
     # Between steps
 
@@ -216,6 +235,16 @@ class Synchronizer:
     def trainable(self) -> Trainable:
         """The model and its optimizers on this rank."""
         return self._trainable
+
+    @property
+    def loop_state(self) -> LoopState | None:
+        """Of a torch module that a user's code has."""
+        return self._loop_state
+
+    @loop_state.setter
+    def loop_state(self, loop_state: LoopState | None) -> None:
+        self._loop_state = loop_state
+        self._compose()
 
     @property
     def gradient_norm(self) -> float:
@@ -328,18 +357,21 @@ class Synchronizer:
             self.plan.weight_sync.skip_step()
         self._to_step.clear()
         self._gradients = ()
+        self.norm.measured = None
         if not self._has_raised:
             self._passes = 0
 
     def scheduled_pass(self) -> AbstractContextManager[object]:
         """Context of one backward pass of the schedule. Those between the first and the last only add to gradients."""
-        if self.has_passes and not self._started and not self._is_last_pass(self._passes):
+        if self._passes and self.has_passes and not self._started and not self._is_last_pass(self._passes):
             return self._trainable.middle_pass()
-        return nullcontext()
+        return _NO_CONTEXT
 
     def _begin_pass(self) -> None:
-        self._clear_up()
-        self._check_turns()
+        if self._has_raised:
+            self._clear_up()
+        if self._to_step:
+            self._check_turns()
         if self._started:
             can_read = not (self.plan.parts or self.plan.gradient_sync.temporary_buffers)
             refuse_pass(self._passes + 1, self._passes_of_step, can_read=can_read)
@@ -368,25 +400,34 @@ class Synchronizer:
             return False
         sync = self.plan.gradient_sync
         if sync.overlaps_backward:
-            self.join_hooks.before_send()
+            if self.join_hooks:
+                self.join_hooks.before_send()
             if not self._trainable.before_send(number):
                 return False
-        sync.start(number)
+        if start_bucket := self._work.start_bucket:
+            start_bucket(number)
         return sync.overlaps_backward
 
-    @record_phase("backward()")
     def _end_pass(self) -> None:
         self._passes += 1
-        self.plan.gradient_sync.end_round()
-        self.plan.accumulation.end_pass(self._trainable)
+        if self._work.waits_after_pass:
+            self._send_pass()
+        if self._loop_gradients:
+            self._loop_gradients.end_pass()
+
+    @record_phase("backward()")
+    def _send_pass(self) -> None:
+        work = self._work
+        if work.end_round:
+            work.end_round()
+        if work.accumulate:
+            work.accumulate(self._trainable)
         if self._read_gradients:
             self._average()
-            buffers = [bucket.gradient_buffer for bucket in self._trainable.buckets]
-            self.plan.gradient_sync.skip_step_unless_finite(buffers)
-        elif self._loop_gradients:
-            if self._passes == self._passes_of_step:
-                self._start_the_rest()
-            self._loop_gradients.end_pass()
+            if work.keep_state_finite:
+                work.keep_state_finite([bucket.gradient_buffer for bucket in self._trainable.buckets])
+        elif self._loop_gradients and self._passes == self._passes_of_step:
+            self._start_the_rest()
 
     def _start_the_rest(self) -> None:
         """After the last pass, start the buckets that it has not filled, although the loop averages later.
@@ -396,7 +437,8 @@ class Synchronizer:
         """
         plan, sync = self.plan, self.plan.gradient_sync
         if sync.device_queue and not sync.temporary_buffers and plan.placement.num_stages == 1 and not self._has_raised:
-            self.join_hooks.before_send()
+            if self.join_hooks:
+                self.join_hooks.before_send()
             self._trainable.complete_buffers()
             self._started = True
             sync.device_queue.start_all()
@@ -440,59 +482,60 @@ class Synchronizer:
             self._average()
             self._passes = self._passes_of_step  # also without samples for some: no later pass is the last one
 
-    @record_phase("backward()")
     def skip_passes(self, number: int) -> None:
         """Take part in the communication at the end of `number` backward passes for which this rank has no samples.
 
         All ranks, if they wait for each other after backward passes and before the optimizer's step.
         """
+        if number or self._has_temporary_buffers:
+            self._make_up_for_passes(number)
+
+    @record_phase("backward()")
+    def _make_up_for_passes(self, number: int) -> None:
         if self._read_gradients:
             for num_earlier in range(self._passes_of_step - number, self._passes_of_step):
                 self._average(adds_to_means=num_earlier > 0 or self._has_unused_means)
-        elif self.plan.gradient_sync.temporary_buffers:
+        elif self._has_temporary_buffers:
             for _ in range(self._passes, self._passes_of_step):
                 self.plan.gradient_sync.end_round()
             self._passes = self._passes_of_step
-        elif number and self._loop_gradients:
+        elif self._loop_gradients:
             self._start_the_rest()
 
     # 2. The average
 
-    @contextmanager
-    def carrying(self, local: Callable[[], np.ndarray]) -> Iterator[CarriedSums]:
-        """Context in which averages also sum these numbers over all ranks, if that takes no further collective."""
-        carried = CarriedSums(local)
-        if self.plan.carries_sums:
-            self._carried = carried
-        try:
-            yield carried
-        finally:
-            self._carried = None
+    def carrying(self, local: Callable[[], np.ndarray]) -> AbstractContextManager[CarriedSums]:
+        """Context in which averages also sum these numbers over all ranks, if `Plan.carries_sums`."""
+        return _Carrying(self, CarriedSums(local))
 
     def _average(self, adds_to_means: bool = False, *, adds_stages: bool = True) -> None:
         """Give the model the mean gradients, which all optimizers then have to use. All ranks."""
-        self._check_turns()
+        if self._to_step:
+            self._check_turns()
         notes = self._notes  # `average` may have exchanged the gradients already
         if notes is None:
             notes = self._exchange(adds_to_means)
         self._notes = None
-        if adds_stages:
-            self.division.add_stages(notes)
+        if adds_stages and self._work.add_stages:
+            self._work.add_stages(notes)
 
         # The last notes are about the optimizers; the others tell which parameters have a gradient on some rank.
         self._trainable.hand_back(notes[: -self._options.num_notes])
-        if self._read_gradients:
+        if self._read_gradients and self.join_hooks:
             self.join_hooks.correct(bucket.gradient_buffer for bucket in self._trainable.buckets)
         self._to_step.update(range(len(self.optimizers)))
         self._gradients, self._started, self._is_rescaled = (), False, False
         self._options.check(notes[-self._options.num_notes :])
 
     def _exchange(self, adds_to_means: bool = False) -> Notes:
-        self.join_hooks.begin_average()
+        join_hooks = self.join_hooks
+        if join_hooks:
+            join_hooks.begin_average()
+        self.norm.measured = None
         if self._has_raised:
             self.plan.gradient_sync.wait_for_started()
         of_model = self._trainable.collect(adds_to_means=adds_to_means)
-        notes = np.concatenate([of_model, self._options.notes(self.join_hooks.has_batch)])
+        notes = np.concatenate([of_model, self._options.notes(not join_hooks or join_hooks.has_batch)])
         num_notes = len(notes)
         if self._carried:
             notes = np.concatenate([notes, self._carried.local()])
@@ -511,21 +554,26 @@ class Synchronizer:
 
     def _finish(self, notes: Notes) -> None:
         """Also makes up for passes that a rank without samples has not made."""
-        for _ in range(self._passes, self._passes_of_step):
-            self.plan.gradient_sync.end_round()
+        if end_round := self._work.end_round:
+            for _ in range(self._passes, self._passes_of_step):
+                end_round()
         self.plan.gradient_sync.finish(notes)
 
     def means(self) -> Sequence[Any]:
         """For each bucket, the mean gradient of what this rank updates, averaged now if need be: 1-D. All ranks."""
         if not self._to_step:
-            self._clear_up()
+            if self._has_raised:
+                self._clear_up()
             self._average()
         if not self._gradients:
-            self._gradients = self._trainable.owned_gradients()
-            reduced = self.plan.gradient_sync.reduced_gradients(self._gradients)
-            if not self._read_gradients:
+            work = self._work
+            reduced = self._gradients = self._trainable.owned_gradients()
+            if work.reduced_gradients:
+                reduced = work.reduced_gradients(reduced)
+            if self.join_hooks and not self._read_gradients:
                 self.join_hooks.correct(reduced)
-            self.division.complete(reduced)
+            if work.complete_gradients:
+                work.complete_gradients(reduced)
         return self._gradients
 
     @record_phase("optimizer.step()")
@@ -538,12 +586,25 @@ class Synchronizer:
             self._loop_gradients.means(STEP, lambda: bool(self._to_step))
         elif not self._to_step:
             self._notes, self._passes = self._exchange(), 0
-        return sum_of_norms(self.plan, self._trainable.owned_buffers())
+        return self.norm.measure(self._trainable.owned_buffers(), is_final=not self._may_change_means())
 
-    @record_phase("optimizer.step()")
+    def _may_change_means(self) -> bool:
+        """Whether anything may change the averaged gradients before the step clips them."""
+        work = self._work
+        if self._read_gradients or self.join_hooks or work.add_stages or work.complete_gradients:
+            return True
+        return self.serves_loop and not (self._loop_gradients and self._loop_gradients.steps_next)
+
     def norm_for_step(self) -> Number | None:
         """After `average`, the norm that the step needs on the host, if it is on a device; see `StepNorm.for_host`."""
-        return self.norm.for_host(self.means()) if self.norm.is_needed_on_host else None
+        norm = self.norm
+        if norm.stays_on_device and (norm.is_wanted or self.plan.precision.scales):
+            return self._norm_for_host()
+        return None
+
+    @record_phase("optimizer.step()")
+    def _norm_for_host(self) -> Number:
+        return self.norm.for_host(self.means())
 
     def current_gradient_norm(self) -> float:
         """See `hpctrain.gradient_norm`."""
@@ -590,6 +651,7 @@ class Synchronizer:
             self._trainable.forget_gradients()
         self._to_step.clear()
         self._started, self._passes, self._notes, self.norm.known = False, 0, None, None
+        self.norm.measured = None
 
     def _stepping(self) -> AbstractContextManager[object]:
         """A rank that has missed a backward pass would not update its part of the layers."""
@@ -600,9 +662,14 @@ class Synchronizer:
     @record_phase("optimizer.step()")
     def _before_step(self, number: int) -> None:
         # Complete the average. A rank with an empty batch has made no backward pass, and contributes zeros here.
-        self._clear_up()
+        if self._work.end_failed_pass:
+            self._work.end_failed_pass()
+        if self._has_raised:
+            self._clear_up()
         loop_gradients = self._loop_gradients
         if loop_gradients:
+            if not loop_gradients.steps_next:
+                self.norm.measured = None  # the loop may have changed the gradients
             loop_gradients.means(STEP, lambda: number in self._to_step)
         elif number not in self._to_step:
             self._average()
@@ -613,7 +680,8 @@ class Synchronizer:
         if self._read_gradients:
             self._trainable.take_changes()
             self._gradients, self._is_rescaled, readable = (), False, self._trainable.buckets
-        self.join_hooks.begin_step(self.optimizers[number], readable)
+        if self.join_hooks:
+            self.join_hooks.begin_step(self.optimizers[number], readable)
         gradients = self.means()
 
         # Hide them from the loop while the optimizer has them.
@@ -627,58 +695,64 @@ class Synchronizer:
             raise
 
     def _prepare_step(self, number: int, gradients: Sequence[Any]) -> None:
+        work, is_first = self._work, len(self._to_step) == len(self.optimizers)
+
         # Unscale and clip once for all optimizers.
         if not self._is_rescaled:
             self._is_rescaled = True
-            optimizer, is_first = self.optimizers[number], self._has_unused_means
+            optimizer = self.optimizers[number]
             if not self.norm.rescale(gradients, optimizer, is_first=is_first, serves_loop=self.serves_loop):
                 self.plan.gradient_sync.skip_step()
                 self._trainable.forget_gradients()
 
         # Take over what the loop has done with the weights.
-        if self.serves_loop or not self.plan.is_on_device:
-            self._options.sample_weights()
+        if work.sample_weights:
+            work.sample_weights()
         self._trainable.restore_weights()
-        if not self.plan.weight_sync.has_replicas or self._has_unused_means:
-            self.plan.weight_sync.before_step()
+        if work.before_update and (is_first or not self.plan.weight_sync.has_replicas):
+            work.before_update()
 
         # Leave the optimizer only what this rank updates.
-        if self.loop_state:
-            self.loop_state.begin_step(number)
+        if work.begin_loop_step:
+            work.begin_loop_step(number)
         try:
             self._trainable.before_step(number, gradients)
         except HpctrainError as error:
             self.division.announce_refusal(str(error))  # other stages may find nothing wrong with their parameters
-            self._end_step(number)
+            if work.end_loop_step:
+                work.end_loop_step(number)
             raise
 
     def _begin_update(self, number: int) -> None:
-        self._trainable.begin_update(number, self._gradients)
-        self.norm.show_clipping()
-
-    def _end_step(self, number: int) -> None:
-        if self.loop_state:
-            self.loop_state.end_step(number)
+        if self._work.begin_update:
+            self._work.begin_update(number, self._gradients)
+        if self.plan.precision.sixteen_bits:
+            self.norm.show_clipping()
 
     # 4. The new weights
 
     @record_phase("end of optimizer.step()")
     def _after_step(self, number: int, raised: bool) -> None:
+        work = self._work
+
         # The updated weights go into the buckets, from which other ranks get them.
         if self._may_assign:
             self._trainable.restore_weights()
-        self.division.copy_updated()
+        if work.copy_updated:
+            work.copy_updated()
         self._trainable.after_step(number, raised)
         self._to_step.discard(number)
         is_last = not self._to_step
         if self._loop_gradients:
             self._loop_gradients.end_step(is_last=is_last)
-        if not self.plan.weight_sync.has_replicas or is_last:
-            self.plan.weight_sync.after_step()
+        if work.share_weights and (is_last or not self.plan.weight_sync.has_replicas):
+            work.share_weights()
         try:
-            self._verification.after_step()
+            if work.verify:
+                work.verify()
         finally:
-            self._end_step(number)
+            if work.end_loop_step:
+                work.end_loop_step(number)
 
         # The gradients have served all optimizers.
         if is_last:
@@ -689,7 +763,8 @@ class Synchronizer:
             self.num_steps += 1
             if self.num_steps == 1 and self.after_first_step:
                 self.after_first_step(self)
-        self.division.note_new_weights("ends optimizer.step()")
+        if work.note_new_weights:
+            work.note_new_weights("ends optimizer.step()")
 
     # Closing
 
@@ -729,3 +804,18 @@ class Synchronizer:
         self.division.restore(self.optimizers)
         if self.loop_state:
             self.loop_state.join_stages()
+
+
+class _Carrying:
+    """The context of `Synchronizer.carrying`."""
+
+    def __init__(self, synchronizer: Synchronizer, carried: CarriedSums) -> None:
+        self._synchronizer, self._carried = synchronizer, carried
+
+    def __enter__(self) -> CarriedSums:
+        if self._synchronizer.plan.carries_sums:
+            self._synchronizer._carried = self._carried
+        return self._carried
+
+    def __exit__(self, *_: object) -> None:
+        self._synchronizer._carried = None

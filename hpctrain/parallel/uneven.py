@@ -122,12 +122,14 @@ class UnevenSteps:
 
     Attributes:
         plan: of the model.
+        phases: see `StepCounter`.
         has_batch: whether this rank is still in its loop.
     """
 
     def __init__(self, synchronizer: Synchronizer) -> None:
         """All ranks."""
         self.plan = synchronizer.plan
+        self.phases = None
         self._synchronizer = synchronizer
         group = self.plan.axes["data"]
         self._comm: Communicator = group.comm.split(0, group.rank)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
 
+from hpctrain.base.composing import idle
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.gradients.torch_sparse import densified
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace
@@ -16,19 +17,22 @@ from hpctrain.parallel.data.gradient_sync.gradient_sync import TemporaryBuffers
 class GradientsThroughBuffers:
     """Implements `Gradients`: `p.grad` becomes None at once, and one kernel joins the gradients of a bucket."""
 
+    moves_in_batches = False
+
     def __init__(self, places: Sequence[ParameterPlace], buffers: TemporaryBuffers) -> None:
         self._buffers = buffers
         self._parameters = [place.parameter for place in places]
-        self._here: set[torch.Tensor] = set()  # parameters with a gradient on this rank, in any pass of this step
-        self._anywhere: set[torch.Tensor] = set()
+        self._here: set[int] = set()  # ids of parameters with a gradient on this rank, in any pass of this step
+        self._anywhere: set[int] = set()
         self._open: dict[int, tuple[torch.Tensor, dict[int, torch.Tensor]]] = {}  # buffers, and gradients by start
 
     def watch(self, nodes: Sequence[Any]) -> Sequence[Any]:
         """Needs no hooks."""
         return []
 
-    def move(self, place: ParameterPlace) -> None:
+    def move(self, places: Sequence[ParameterPlace]) -> None:
         """Keeps it for the gradient buffer, which is opened for the first gradient of its bucket."""
+        (place,) = places
         parameter, gradient = place.parameter, place.parameter.grad
         if gradient is None:
             return
@@ -40,7 +44,7 @@ class GradientsThroughBuffers:
             earlier = gradients.get(place.start)  # reentrant checkpoints compute a gradient in parts
             gradients[place.start] = flat if earlier is None else earlier + flat
         parameter.grad = None
-        self._here.add(parameter)
+        self._here.add(id(parameter))
 
     def close(self, bucket: int) -> None:
         """Fills the gradient buffer, with zeros between the gradients, and releases it to the synchroniser."""
@@ -75,18 +79,18 @@ class GradientsThroughBuffers:
                     "gradients are sent during the pass: use parallel.shard=optimizer"
                 )
         here, self._here = self._here, set()  # a discarded step needs nothing else
-        return [parameter in here for parameter in self._parameters]
+        return [id(parameter) in here for parameter in self._parameters]
 
     def take_changes(self) -> None:
         """Does nothing, because the user has no access to these gradients."""
 
     def hand_back(self, marks: Sequence[bool]) -> None:
         """Does not set `p.grad`."""
-        self._anywhere = {parameter for parameter, mark in zip(self._parameters, marks, strict=True) if mark}
+        self._anywhere = {id(parameter) for parameter, mark in zip(self._parameters, marks, strict=True) if mark}
 
-    def has(self, parameter: torch.Tensor) -> bool:
+    def have(self, parameters: Iterable[torch.Tensor]) -> list[bool]:
         """Whether any rank has a gradient."""
-        return parameter in self._anywhere
+        return [id(parameter) in self._anywhere for parameter in parameters]
 
     def num_changes(self) -> int:
         """0: no loop sees these buffers."""
@@ -110,12 +114,13 @@ class GradientsOfStep(GradientsThroughBuffers):
         self._views: dict[torch.Tensor, torch.Tensor] = {}
 
     @torch.no_grad()
-    def move(self, place: ParameterPlace) -> None:
+    def move(self, places: Sequence[ParameterPlace]) -> None:
         """Copies it into a gradient buffer, which is opened for the first gradient."""
+        (place,) = places
         parameter, gradient = place.parameter, place.parameter.grad
         if gradient is None or gradient is self._views.get(parameter):
             return
-        self._here.add(parameter)
+        self._here.add(id(parameter))
         is_narrow = gradient.itemsize == 2
         like = gradient.new_empty(0, dtype=torch.float32) if is_narrow else gradient
         view = place.view(self._buffers.open(place.bucket, like))
@@ -126,6 +131,7 @@ class GradientsOfStep(GradientsThroughBuffers):
         else:
             parameter.grad = self._views[parameter] = view.copy_(dense)
 
+    @idle
     def close(self, bucket: int) -> None:
         """Does nothing: the next pass adds to the gradients."""
 

@@ -34,7 +34,7 @@ from hpctrain.parallel.trainable import STEP
 from hpctrain.sharding.torch_gradient_part import GradientLayout, GradientPart, GradientValues
 from hpctrain.torch_support import internals, patches
 from hpctrain.torch_support.torch_bypasses import watch_constructors
-from hpctrain.torch_support.torch_grad_dtype import assign_gradient
+from hpctrain.torch_support.torch_grad_dtype import assign_gradients
 from hpctrain.torch_support.torch_grad_scaler import create_scales_on_demand
 from hpctrain.torch_support.torch_lost_hooks import guard_prehooks
 from hpctrain.torch_support.torch_part import plain
@@ -81,9 +81,11 @@ class _Entry:
             return source.is_zero
         return gradient is not None or self.shown is not None
 
-    def let_go(self) -> None:
-        """The gradient that the loop got is no longer `p.grad`: if the loop has kept it, it keeps its values."""
-        source, self.shown = self.shown() if self.shown else None, None
+
+def _let_go(entries: Iterable[_Entry]) -> None:
+    """The gradients that the loop got are no longer `p.grad`: those that the loop has kept keep their values."""
+    for entry in entries:
+        source, entry.shown = entry.shown() if entry.shown else None, None
         if source is not None and source.means is not None:
             source.own, source.means = source.piece.clone(), None
 
@@ -156,7 +158,7 @@ class TypedGradients:
     @property
     def has_earlier(self) -> bool:
         """Whether means of earlier passes will be added to the next ones."""
-        return any(entry.earlier is not None for entry in self._trained)
+        return bool([entry for entry in self._trained if entry.earlier is not None])
 
     @property
     def has_other_passes(self) -> bool:
@@ -229,8 +231,9 @@ class TypedGradients:
         """Average what autograd has computed, and add the earlier means. While gradients are not shown."""
         with plain():
             means = self._means = self._synchronizer.means()
-            for entry in self._trained:
-                entry.has_gradient = entry.has_gradient or self._gradients.has(entry.parameter)
+            marks = self._gradients.have([entry.parameter for entry in self._trained])
+            for entry, mark in zip(self._trained, marks, strict=True):
+                entry.has_gradient = entry.has_gradient or mark
                 entry.parameter.grad = None
         if not self.is_unsettled and (marks := self._marks()):
             self._take_marks(self._ranks.all_reduce(np.array(marks, np.int32), Op.MAX).tolist())
@@ -257,22 +260,30 @@ class TypedGradients:
                     # The loop may have listed it on some ranks only, so operations on it must not need the others.
                     source.whole = entry.layout.no_elements.new_zeros(entry.layout.shape, dtype=entry.layout.dtype)
                     entry.parameter.grad = None
-                    entry.let_go()
-                elif entry.has_gradient and entry.shown is None and entry.parameter.grad is None:
-                    assign_gradient(entry.parameter, self._new(entry))
+                    _let_go([entry])
+            lacking = [entry for entry in self._entries if entry.has_gradient and entry.shown is None]
+            self._show([entry for entry in lacking if entry.parameter.grad is None])
 
-    def _new(self, entry: _Entry) -> GradientPart:
-        source = GradientValues(entry.layout, weakref.ref(self))
-        source.means, entry.shown = self._means, weakref.ref(source)
-        return GradientPart.of(source)
+    def _show(self, entries: Sequence[_Entry]) -> None:
+        """Make a new `GradientPart` the `p.grad` of each. In `plain()`."""
+        assign_gradients(zip([entry.parameter for entry in entries], self._new(entries), strict=True))
+
+    def _new(self, entries: Sequence[_Entry]) -> list[GradientPart]:
+        sources = [GradientValues(entry.layout, self._self) for entry in entries]
+        for entry, source in zip(entries, sources, strict=True):
+            source.means, entry.shown = self._means, weakref.ref(source)
+        return [*map(GradientPart.of, sources)]
 
     def _swap(self) -> None:
         """Exchange the gradients that the loop sees and those of autograd."""
+        changes = []
         with plain():
             for entry in self._entries:
                 gradient, entry.hidden = entry.hidden, entry.parameter.grad
                 if gradient is not entry.hidden:
-                    assign_gradient(entry.parameter, gradient)
+                    changes.append((entry.parameter, gradient))
+            if changes:
+                assign_gradients(changes)
         self.is_shown = not self.is_shown
 
     def _seen(self) -> list[tuple[_Entry, torch.Tensor | None]]:
@@ -309,14 +320,14 @@ class TypedGradients:
         seen = self._seen()
         present = [(entry, gradient) for entry, gradient in seen if gradient is not None]
         own = {entry for entry, gradient in present if self._takes_any and not isinstance(gradient, GradientPart)}
-        others = self._pieces_of_others((entry, gradient) for entry, gradient in present if entry not in own)
-        is_used = bool(own or others)
+        others = self._pieces_of_others([(entry, gradient) for entry, gradient in present if entry not in own])
+        is_used, let_go = bool(own or others), []
         with plain():
             for entry, gradient in seen:
                 entry.hidden = gradient if entry in own else None
                 entry.has_gradient = gradient is not None
                 if gradient is None or (source := entry.kept(gradient)) is None:
-                    entry.let_go()
+                    let_go.append(entry)
                     entry.earlier = others.get(entry)
                     entry.parameter.grad = None
                 elif source.is_zero:
@@ -328,6 +339,7 @@ class TypedGradients:
                         source.release_whole()
                         entry.earlier, source.means = source.piece.clone(), None
                     is_used = True
+            _let_go(let_go)
         self._means = None
         self._swap()
         with plain():
@@ -361,10 +373,12 @@ class TypedGradients:
         # Until the average, a rank does not know which gradients the others have.
         are_known = not (self._has_replicas or self._in_stages)
         with plain():
+            lacking = []
             for entry in self._entries:
                 is_possible = entry in self._computed if are_known else entry.parameter.requires_grad
                 if entry.shown is None and (entry.has_gradient or is_possible):
-                    assign_gradient(entry.parameter, self._new(entry))
+                    lacking.append(entry)
+            self._show(lacking)
         self._computed.clear()
 
     def before_batch(self) -> None:
@@ -413,7 +427,7 @@ class TypedGradients:
             for entry in self._entries:
                 entry.parameter.grad = entry.hidden = entry.earlier = None
                 entry.has_gradient = False
-                entry.let_go()
+            _let_go(self._entries)
             self._gradients.forget()
         self._computed.clear()
         self._paused.resume()
@@ -444,7 +458,7 @@ class TypedGradients:
             elif entry.has_gradient or gradient is not None:
                 if self._is_on_servers:
                     raise ModelError(_OF_SERVERS)
-                entry.let_go()
+                _let_go([entry])
                 entry.layout.in_means(means)[...] = others.get(entry, 0)
                 entry.has_gradient = gradient is not None
         return means
@@ -466,9 +480,10 @@ class TypedGradients:
     def begin_step(self) -> None:
         """See `LoopGradients`."""
         self._swap()
-        for entry in self._entries:
-            if entry.shown is None and entry.has_gradient:
-                entry.hidden = self._new(entry)
+        lacking = [entry for entry in self._entries if entry.shown is None and entry.has_gradient]
+        if lacking:
+            for entry, gradient in zip(lacking, self._new(lacking), strict=True):
+                entry.hidden = gradient
         with plain():
             self._gradients.hand_back([entry.has_gradient for entry in self._trained])
 

@@ -159,7 +159,7 @@ class Asynchronous:
         """Receive the metrics of all steps up to now; returns the `value` of each rank. All ranks."""
         for channel in self._channels:
             channel.finish()  # ranks that have not received a vote must receive it
-        with self._calls.training("meeting of all ranks", 0):
+        with self._calls.training("meeting of all ranks")(0):
             self._comm.idle_barrier()  # a wait for the slowest may be long
         gathered = self._comm.gather_objects((value, {channel.peer: channel.num_sent for channel in self._channels}))
         for channel in self._channels:

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import torch
 
 _HAS_GRAD_DTYPE = hasattr(torch.Tensor, "grad_dtype")
 
 
-def assign_gradient(parameter: torch.Tensor, gradient: torch.Tensor | None) -> None:
-    """Set `parameter.grad`, in `plain()`. A float32 weight of another stage may get a 16-bit gradient."""
-    if _HAS_GRAD_DTYPE or gradient is None or gradient.dtype == parameter.dtype:
-        parameter.grad = gradient
-        return
+def assign_gradients(pairs: Iterable[tuple[torch.Tensor, torch.Tensor | None]]) -> None:
+    """Set the `grad` of each parameter, in `plain()`. A float32 weight of another stage may get a 16-bit gradient."""
+    for parameter, gradient in pairs:
+        if _HAS_GRAD_DTYPE or gradient is None or gradient.dtype == parameter.dtype:
+            parameter.grad = gradient
+        else:
+            _assign_other_dtype(parameter, gradient)
+
+
+def _assign_other_dtype(parameter: torch.Tensor, gradient: torch.Tensor) -> None:
     # These versions demand equal dtypes, but compare them only in the assignment.
     values = gradient.data
     gradient.data = values.new_zeros((), dtype=parameter.dtype).expand(values.shape)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 
 from hpctrain.errors import CommunicationError, ModelError
-from hpctrain.parallel.step_hooks import EvenSteps
 from hpctrain.parallel.synchronizer import Synchronizer
 
 _MESSAGE = np.dtype("S500")  # of an exception
@@ -16,7 +15,7 @@ def check_call(synchronizer: Synchronizer) -> None:
     plan = synchronizer.plan
     if not plan.execution_mode.together:
         raise ModelError("forward_backward() needs ranks that step together: use another strategy, or call backward()")
-    if not isinstance(synchronizer.join_hooks, EvenSteps):
+    if synchronizer.join_hooks:
         raise ModelError(
             "all ranks must call forward_backward(), but in hpctrain.uneven() some have no more batches: omit "
             "that context, and keep calling forward_backward() on these ranks without samples, inputs[:0], "

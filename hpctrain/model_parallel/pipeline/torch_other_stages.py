@@ -21,7 +21,7 @@ import torch
 
 from hpctrain.errors import ModelError
 from hpctrain.torch_support.operations import CONVERSIONS, PRODUCTS, unroll_foreach
-from hpctrain.torch_support.torch_grad_dtype import assign_gradient
+from hpctrain.torch_support.torch_grad_dtype import assign_gradients
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain
 from hpctrain.torch_support.tracing.torch_deferred_init import leave_without_memory
 from hpctrain.torch_support.tracing.torch_init_recorder import exchange
@@ -104,7 +104,7 @@ class OfOtherStage(TensorPart):
         name = name_of(func)
         if name == "grad=":
             with plain():
-                assign_gradient(self, args[1])
+                assign_gradients([(self, args[1])])
             return None
         return self.real_device if name == "device" else super().describe(func, args, kwargs)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 import threading
 import weakref
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import compress
 from types import FrameType
@@ -15,6 +15,7 @@ from typing import Any, Protocol
 import torch
 from torch.autograd.graph import get_gradient_edge
 
+from hpctrain.base.composing import unless_idle
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.gradients.torch_gradient_graph import attach_graphs
@@ -26,8 +27,10 @@ from hpctrain.parallel.adapters.torch_parameters import (
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import GRADIENT_OBSERVERS, BackwardHooks, LoopGradients
 from hpctrain.torch_support import internals
-from hpctrain.torch_support.torch_part import on_plain_tensors, plain
+from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.torch_paused_hooks import PausedHooks
+
+_BATCH_BYTES = 2**18  # of gradients that a CPU copies together: they and their places stay in a core's cache
 
 
 class TorchLoopGradients(LoopGradients, Protocol):
@@ -54,10 +57,12 @@ class TorchLoopGradients(LoopGradients, Protocol):
 
 
 class BackwardPasses:
-    """Moves each gradient into its gradient buffer as soon as autograd has computed it, while it is in the cache.
+    """Moves the gradients into their gradient buffers while autograd computes them.
+
+    Small gradients wait until their bucket is full, or until enough are waiting, and are then copied by one kernel.
 
     The first pass of a step needs a hook for each parameter to do that, and the last pass to send the buckets that are
-    full. The passes between them need none; see `middle_pass`.
+    full. The passes between them need none, and run in this object as a context.
 
     Attributes:
         nodes: of autograd, which add to each `p.grad`.
@@ -91,7 +96,16 @@ class BackwardPasses:
         self._pass: weakref.ref[Any] | None = None  # called by autograd at the end of a pass
         self._idle_task = -1  # a task of autograd that computes no further gradient of this model
         self._handles: list[Any] = []  # of the hook of each parameter
+        self._paused = PausedHooks()
         self._is_in_middle_pass = False
+        self._close = unless_idle(self._gradients.close)
+        self._waiting: list[ParameterPlace] = []  # whose gradients are computed, but not moved yet
+        self._waiting_bytes = 0
+        self._batch_bytes = 0
+        if self._gradients.moves_in_batches:
+            self._batch_bytes = plan.bucket_bytes if plan.is_on_device else min(plan.bucket_bytes, _BATCH_BYTES)
+        itemsizes = [bucket.gradient_buffer.itemsize for bucket in weights.buckets]
+        self._sizes = [(place.stop - place.start) * itemsizes[place.bucket] for place in self._places]
 
     def watch(self, hooks: BackwardHooks) -> list[Any]:
         """Call `hooks` in each pass from now on. Returns the handles of autograd's hooks."""
@@ -100,38 +114,50 @@ class BackwardPasses:
         here = weakref.ref(self)
 
         def on_gradient(number: int, *_: object) -> None:
+            if (passes := here()) is None or (passes.typed and passes.typed.is_shown):
+                return
             with plain():
-                if (passes := here()) is None or (passes.typed and passes.typed.is_shown):
-                    return
                 place = passes._places[number]
-                if place.parameter.grad is not None:
-                    passes._on_gradient(place)
+                if place.parameter.grad is None:
+                    return
+                if passes._is_in_middle_pass:
+                    passes._take_in_middle_pass(place)
+                    return
+                if passes._pass is None:
+                    passes._begin_pass(place.parameter)
+                if passes.learns_parts or GRADIENT_OBSERVERS or place.bucket in passes._left or torch.is_grad_enabled():
+                    passes._inspect(place)
+                passes._waiting.append(place)
+                passes._waiting_bytes += passes._sizes[number]
+                passes._missing[place.bucket] -= 1
+                if passes._missing[place.bucket] == 0:
+                    passes._fill(place.bucket)
+                elif passes._waiting_bytes >= passes._batch_bytes:
+                    passes._move_waiting()
 
         with plain():  # needed for parameters whose values are not on this rank
             self.nodes = [get_gradient_edge(its).node for its in self._parameters]  # keeps autograd's nodes alive
         self._handles = [node.register_hook(partial(on_gradient, number)) for number, node in enumerate(self.nodes)]
         return [*self._handles, *self._gradients.watch(self.nodes)]
 
-    @contextmanager
-    def middle_pass(self) -> Iterator[None]:
-        """Context of one pass that sends nothing, in which autograd adds to the gradient buffers by itself.
+    def __enter__(self) -> None:
+        """Begin a middle pass: one that sends nothing, in which autograd adds to the gradient buffers by itself.
 
         Only parameters without a gradient keep their hook, which moves their first gradient into its buffer.
         """
         with plain():
             have_gradient = [parameter.grad is not None for parameter in self._parameters]
-        paused = PausedHooks()
-        paused.pause(compress(self._handles, have_gradient))
+        self._paused.pause(compress(self._handles, have_gradient))
         self._is_in_middle_pass = True
-        try:
-            yield
-        except BaseException:
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        """End a middle pass."""
+        self._is_in_middle_pass = False
+        self._paused.resume()
+        if kind is None:
+            self._hooks.end()
+        else:
             self._discard_gradients()
-            raise
-        finally:
-            self._is_in_middle_pass = False
-            paused.resume()
-        self._hooks.end()
 
     def is_in_pass(self) -> bool:
         """Before the first gradient, autograd is asked whether there will be one."""
@@ -146,15 +172,14 @@ class BackwardPasses:
         self._idle_task = task
         return False
 
-    def _on_gradient(self, place: ParameterPlace) -> None:
+    def _take_in_middle_pass(self, place: ParameterPlace) -> None:
+        for observe in GRADIENT_OBSERVERS:
+            observe(place.parameter)
+        self._gradients.move([place])
+
+    def _inspect(self, place: ParameterPlace) -> None:
+        """What only some passes need: gradients with graphs, gradients in several parts, and observers."""
         parameter = place.parameter
-        if self._is_in_middle_pass:
-            for observe in GRADIENT_OBSERVERS:
-                observe(parameter)
-            self._gradients.move(place)
-            return
-        if self._pass is None:
-            self._begin_pass(parameter)
         if torch.is_grad_enabled() and (gradient := parameter.grad) is not None and gradient.requires_grad:
             if self.replicas is None:
                 raise ModelError(
@@ -174,14 +199,20 @@ class BackwardPasses:
             self._computed.add(parameter)
         for observe in GRADIENT_OBSERVERS:
             observe(parameter)
-        self._gradients.move(place)
-        self._missing[place.bucket] -= 1
-        if self._missing[place.bucket] == 0:
-            self._gradients.close(place.bucket)
-            if self._on_demand:
-                self._on_demand.drop(place.bucket)
-            if self._hooks.filled(place.bucket):
-                self._left.add(place.bucket)
+
+    def _move_waiting(self) -> None:
+        waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
+        self._gradients.move(waiting)
+
+    def _fill(self, bucket: int) -> None:
+        """This pass has computed all gradients of a bucket."""
+        self._move_waiting()
+        if self._close:
+            self._close(bucket)
+        if self._on_demand:
+            self._on_demand.drop(bucket)
+        if self._hooks.filled(bucket):
+            self._left.add(bucket)
 
     def _begin_pass(self, parameter: torch.Tensor) -> None:
         """`parameter` has got the first gradient of a new pass."""
@@ -207,9 +238,13 @@ class BackwardPasses:
         internals.queue_callback(end)
 
     def _end_pass(self) -> None:
+        if self._waiting:
+            with plain():
+                self._move_waiting()
         self._pass, self.learns_parts = None, False
         self._idle_task = internals.graph_task_id()
-        self._close_buckets()
+        if self._close:
+            self._close_buckets()
         if self._on_demand:
             self._on_demand.end_pass()
         graphs, self.graphs = self.graphs, {}
@@ -218,15 +253,15 @@ class BackwardPasses:
             attach_graphs(self._parameters, graphs, self.replicas)
             self.has_graphs = True
 
-    @on_plain_tensors
     def _close_buckets(self) -> None:
-        for number, missing in enumerate(self._missing):
-            if missing:
-                self._gradients.close(number)
+        with plain():
+            for number, missing in enumerate(self._missing):
+                if missing:
+                    self._gradients.close(number)
 
     def end_failed_pass(self) -> None:
         """On a GPU, autograd's thread may discard its callback only after the exception has reached the loop."""
-        if internals.graph_task_id() == -1:
+        if self._pass is not None and internals.graph_task_id() == -1:
             self._drop_pass(self._pass)
 
     def _drop_pass(self, failed: weakref.ref[Any] | None) -> None:
@@ -234,7 +269,7 @@ class BackwardPasses:
         with self._dropping:
             if failed is None or failed is not self._pass:
                 return
-            self._pass = None
+            self._pass, self._waiting, self._waiting_bytes = None, [], 0
             self._close_buckets()
             self._discard_gradients()
 

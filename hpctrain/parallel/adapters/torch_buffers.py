@@ -48,6 +48,7 @@ class Buffers:
         modules = [*model.named_modules()]
         self._own = [(name, module._buffers) for name, module in modules if not isinstance(module, NormBase)]
         self._of_norms = [(name, module._buffers) for name, module in modules if isinstance(module, NormBase)]
+        self._registries = [buffers for _, buffers in self._own]  # a module may get its first buffer at any time
         self._stamps: dict[str, Stamp] = {}
         self.note_agreement()
 
@@ -59,6 +60,11 @@ class Buffers:
         """Names of the buffers that this rank has changed since then, except those of normalisation layers."""
         named, stamps = named_buffers(self._own), self._stamps
         return [name for name, tensor in named if name not in stamps or not stamps[name].fits(tensor)]
+
+    @property
+    def has_any(self) -> bool:
+        """Whether a module has a buffer on this rank, other than those of normalisation layers."""
+        return any(self._registries)
 
     def has_news(self) -> bool:
         """Whether this rank has anything for `combine`."""

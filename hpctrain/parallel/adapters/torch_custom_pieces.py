@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -28,7 +28,7 @@ class CustomPieceStep(PieceStep):
                     piece.weights.data = in_bucket.copy_(piece.weights.detach())
         self._addresses = []  # it may have assigned gradients too
 
-    def _situation_of(self, group: Mapping[str, Any]) -> object:
+    def _situation_of(self, groups: Sequence[Mapping[str, Any]]) -> object:
         return None
 
     def _keep_new(self, raised: bool) -> bool:

@@ -43,6 +43,11 @@ class DeviceBuffers(Buffers):
         self._comparison: tuple[list[str], LateRead] | None = None
         self._is_first = True
 
+    @property
+    def has_any(self) -> bool:
+        """Also until ranks have learned that a buffer was deleted."""
+        return bool(self._kinds) or super().has_any
+
     def has_news(self) -> bool:
         """Whether ranks must choose again which buffers they combine."""
         here = self._writable()

@@ -17,24 +17,36 @@ _PLAIN = torch.Tensor, torch.nn.Parameter
 
 
 class FusedStep:
-    """Surrounds each step of `optimizer`, while it has the tensors that this rank updates."""
+    """Surrounds each step of `optimizer`, while it has the tensors that this rank updates.
+
+    Attributes:
+        groups: the parameter groups that are fused until `end`.
+    """
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
-        self._groups: list[dict[str, Any]] = []
+        self.groups: list[dict[str, Any]] = []
+        self._are_fusable: dict[int, bool] = {}  # by the number of a group
 
-    def begin(self) -> None:
-        """Fuse the groups for which that changes only the rounding."""
-        if type(self._optimizer) in _KINDS and torch.get_default_dtype() == torch.float32:  # of fused step counts
-            groups = filter(_is_left_to_torch, self._optimizer.param_groups)
-            self._groups = [group for group in groups if self._can_fuse(group)]
-        for group in self._groups:
+    def begin(self, *, is_repeated: bool = False) -> None:
+        """Fuse the groups for which that changes only the rounding. `is_repeated`: see `OptimizerStep`."""
+        if not is_repeated:
+            self._are_fusable.clear()
+        if type(self._optimizer) not in _KINDS or torch.get_default_dtype() != torch.float32:  # of fused step counts
+            return
+        for number, group in enumerate(self._optimizer.param_groups):
+            if group.get("fused") is None and _is_left_to_torch(group):
+                if number not in self._are_fusable:
+                    self._are_fusable[number] = self._can_fuse(group)
+                if self._are_fusable[number]:
+                    self.groups.append(group)
+        for group in self.groups:
             group["fused"] = True
 
     def end(self) -> None:
         """Also after a step that raised."""
-        while self._groups:
-            group = self._groups.pop()
+        while self.groups:
+            group = self.groups.pop()
             group["fused"] = None
             increment_version([weights for weights in group["params"] if weights.grad is not None])  # kernels do not
 
@@ -56,4 +68,4 @@ class FusedStep:
 def _is_left_to_torch(group: dict[str, Any]) -> bool:
     is_special = group.get("differentiable") or group.get("capturable")
     has_tensors = any(map(torch.is_tensor, (group["lr"], group["weight_decay"], *group.get("betas", ()))))
-    return group.get("fused") is None and group.get("foreach") is None and not (is_special or has_tensors)
+    return group.get("foreach") is None and not (is_special or has_tensors)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import compress
 
 import torch
 
@@ -19,11 +20,11 @@ def connect_matrices(
     names: Sequence[str],
     places: Sequence[ParameterPlace],
     buckets: Sequence[Bucket],
-    has_gradient: Callable[[torch.Tensor], bool],
+    have_gradients: Callable[[Iterable[torch.Tensor]], list[bool]],
 ) -> None:
     """Give an optimizer that needs complete matrices access to them. All ranks.
 
-    `pieces`: for each parameter, the tensors passed to the optimizer; `has_gradient`: see `PieceStep`.
+    `pieces`: for each parameter, the tensors passed to the optimizer; `have_gradients`: see `PieceStep`.
     """
     if not hasattr(optimizer, "over_matrices"):
         return
@@ -43,7 +44,7 @@ def connect_matrices(
         WholeMatrices(plan, in_buckets, like),
         {name: places[number].parameter for name, number in found.items()},
         {piece: name for name, number in found.items() for piece in pieces[number]},
-        has_gradient,
+        have_gradients,
         like,
     )
 
@@ -61,14 +62,14 @@ class TorchMatrices:
         matrices: WholeMatrices,
         parameters: Mapping[str, torch.Tensor],
         pieces: Mapping[torch.Tensor, str],
-        has_gradient: Callable[[torch.Tensor], bool],
+        have_gradients: Callable[[Iterable[torch.Tensor]], list[bool]],
         like: torch.Tensor,
     ) -> None:
         """`parameters`: the matrices by name; `pieces`: the 1-D part or the whole of each, as the optimizer gets it."""
         self._matrices = matrices
         self._parameters = parameters
         self._pieces = pieces
-        self._has_gradient = has_gradient
+        self._have_gradients = have_gradients
         self._nothing = like.new_empty(0)
 
     def __call__(
@@ -78,9 +79,8 @@ class TorchMatrices:
         tensors: Sequence[torch.Tensor],
     ) -> Sequence[torch.Tensor]:
         """All ranks must call, including those without any part."""
-        own: dict[str, list[torch.Tensor]] = {
-            name: [self._nothing] for name, its in self._parameters.items() if self._has_gradient(its)
-        }
+        updated = compress(self._parameters, self._have_gradients(self._parameters.values()))
+        own: dict[str, list[torch.Tensor]] = {name: [self._nothing] for name in updated}
         names = [self._pieces[its] for its in parameters]
         for name, tensor in zip(names, tensors, strict=True):
             own[name].append(tensor.reshape(-1))

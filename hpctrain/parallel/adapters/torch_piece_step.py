@@ -12,16 +12,15 @@ model uses 16 bits. Its state is stored in one flat array for each bucket:
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain
+from itertools import chain, compress
 from typing import Any, Protocol
 
 import torch
 from torch.utils.hooks import RemovableHandle
 
 from hpctrain.arrays.freed_memory import give_back_freed_memory
-from hpctrain.base.notes import warn_caller, warning
 from hpctrain.collectives.group import Group
 from hpctrain.errors import CommunicationError
 from hpctrain.layout.blocks import merged
@@ -46,7 +45,6 @@ from hpctrain.torch_support.torch_part import plain
 Found = Mapping[Name, str]
 """The names of the arrays of an optimizer's state in a checkpoint."""
 _Key = tuple[int, str, torch.dtype]  # of a flat array of state: its bucket, or -1 for single numbers, and its kind
-_REPLACED_LATE = "this step ignores optimizer state that was replaced or deleted after backward(): do that before it"
 
 
 def find_state(source: StateSource, names: Sequence[str]) -> Found:
@@ -69,7 +67,13 @@ def state_segment(
 
 
 class OptimizerStep(Protocol):
-    """Connects the parameters of the model with those that the optimizer updates."""
+    """Connects the parameters of the model with those that the optimizer updates.
+
+    Attributes:
+        is_repeated: after `begin`, whether the optimizer has the same tensors and state as in the last step.
+    """
+
+    is_repeated: bool
 
     def is_foreign(self) -> bool:
         """Whether the optimizer's state was changed from outside, for example by load_state_dict()."""
@@ -111,7 +115,7 @@ class PieceStep:
         pieces: Sequence[Sequence[ParameterPiece]],
         parts: Sequence[OwnedPart],
         weights: Sequence[torch.Tensor | None],
-        has_gradient: Callable[[torch.Tensor], bool],
+        have_gradients: Callable[[Iterable[torch.Tensor]], list[bool]],
         memory: StateMemory,
         group: Group | None,
         *,
@@ -123,7 +127,7 @@ class PieceStep:
         pieces: of each parameter, in `parts`.
         parts: for each bucket, the part that this rank updates.
         weights: for each bucket, 1-D, the weights that the model uses; None if they are gathered for each use.
-        has_gradient: returns for a parameter whether any rank has a gradient in this step.
+        have_gradients: returns for each parameter whether any rank has a gradient in this step.
         memory: where the state is stored.
         group: the ranks that together have the state, each a part; None if some rank has all of it.
         is_hidden: whether the loop must not use the state on this rank, and sees an empty `HiddenState` instead.
@@ -134,7 +138,7 @@ class PieceStep:
         self._copies = [
             (part, its) for part, its in zip(parts, weights, strict=True) if part.is_apart and its is not None
         ]
-        self._has_gradient = has_gradient
+        self._have_gradients = have_gradients
         self._memory = memory
         self._num_edits = memory.views.num_edits
         self._group, self._is_hidden = group, is_hidden
@@ -149,6 +153,10 @@ class PieceStep:
         self._movable = MovableViews()
         self._hidden: dict[torch.Tensor, dict[str, Any]] = {}  # what is shown if not all of the state is here
         self._known: set[object] = set()  # situations in which the resulting state is known
+        self._updated: list[list[int]] = []  # in the last step, the ids of the updated parameters of each group
+        self._given: list[list[torch.Tensor]] = []  # their pieces
+        self._is_settled = False  # whether that step has found all its state, and left it in place
+        self.is_repeated = False
         self._addresses = [0] * len(parts)  # addresses of the pieces' gradients
         self._handles: list[RemovableHandle] = []
         if group is not None:
@@ -175,21 +183,19 @@ class PieceStep:
         """Replace the optimizer's parameters by the pieces of those with a gradient, including changes that the loop
         made to copies. Without `gradients`, `StepRounds` gives them.
         """
-        if not state_changed and self.is_foreign():  # ranks have agreed on that at the end of the backward pass
-            warn_caller(warning("optimizer-state-late", _REPLACED_LATE))
-        if gradients:
+        if gradients and [gradient.data_ptr() for gradient in gradients] != self._addresses:
             self._give_gradients(gradients)
-        self._swap_in(self._has_gradient, state_changed)
+        self._swap_in(self._have_gradients, state_changed)
 
     def begin_without_gradients(self) -> None:
         """Replace the optimizer's parameters by the pieces of all trained ones."""
-        self._swap_in(self._index.__contains__, self.is_foreign_anywhere())
+        self._swap_in(lambda parameters: [its in self._index for its in parameters], self.is_foreign_anywhere())
 
     def is_foreign_anywhere(self) -> bool:
         """Whether sharded state `is_foreign` on some rank. All ranks."""
         return self._group is not None and any(self._group.comm.gather_objects(self.is_foreign()))
 
-    def _swap_in(self, is_updated: Callable[[torch.Tensor], bool], state_changed: bool) -> None:
+    def _swap_in(self, are_updated: Callable[[Iterable[torch.Tensor]], list[bool]], state_changed: bool) -> None:
         # After an edit in place, pieces still have their own copies of single numbers, such as the count of steps.
         if state_changed or self._num_edits != self._memory.views.num_edits:
             self._num_edits = self._memory.views.num_edits
@@ -199,10 +205,15 @@ class PieceStep:
                 take_over_changes(part.weights, weights[part.start : part.start + len(part.weights)])
         groups = self._optimizer.param_groups
         self._outside = [group["params"] for group in groups], self._optimizer.state
-        self._situation = tuple(map(self._situation_of, groups))
-        for group in groups:
-            updated = filter(is_updated, group["params"])
-            group["params"] = [piece.weights for p in updated for piece in self._pieces_by_id[id(p)]]
+        self._situation = self._situation_of(groups)
+        updated = [[*map(id, compress(group["params"], are_updated(group["params"])))] for group in groups]
+        is_same, is_known = updated == self._updated, self._situation in self._known
+        self.is_repeated, self._is_settled = is_same and is_known and self._is_settled, is_known
+        if not is_same:
+            self._updated = updated
+            self._given = [[piece.weights for its in ids for piece in self._pieces_by_id[its]] for ids in updated]
+        for group, pieces in zip(groups, self._given, strict=True):
+            group["params"] = [*pieces]
         self._optimizer.state = self._piece_state
 
     def take_assigned(self) -> None:
@@ -289,20 +300,21 @@ class PieceStep:
 
     def _give_gradients(self, gradients: Sequence[torch.Tensor]) -> None:
         """Gradients are views of the gradient buffers; 16-bit gradients are copied in each step."""
-        addresses = [gradient.data_ptr() for gradient in gradients]
-        if addresses != self._addresses:
-            for place, pieces in zip(self._places, self.pieces, strict=True):
-                for piece in pieces:
-                    piece.weights.grad = gradients[place.bucket][piece.start : piece.stop]
-            self._addresses = addresses
+        for place, pieces in zip(self._places, self.pieces, strict=True):
+            for piece in pieces:
+                piece.weights.grad = gradients[place.bucket][piece.start : piece.stop]
+        self._addresses = [gradient.data_ptr() for gradient in gradients]
 
-    def _situation_of(self, group: Mapping[str, Any]) -> object:
+    def _situation_of(self, groups: Sequence[Mapping[str, Any]]) -> object:
         """Everything that determines which state a step creates: which parameters have a gradient, and which options
         are on.
         """
-        has_gradient = tuple(map(self._has_gradient, group["params"]))
-        options = [group[name] for name in sorted(group) if name != "params"]
-        return has_gradient, *[getattr(value, "is_cuda", False) or bool(value) for value in options]  # no wait
+        situation = []
+        for group in groups:
+            options = [group[name] for name in sorted(group) if name != "params"]
+            are_on = [getattr(value, "is_cuda", False) or bool(value) for value in options]  # no wait
+            situation.append((bytes(self._have_gradients(group["params"])), *are_on))
+        return tuple(situation)
 
     def _keep_new(self, raised: bool) -> bool:
         """Move state that the last step created to its permanent memory. All ranks that see that memory.
@@ -367,6 +379,7 @@ class PieceStep:
     def _forget(self, keep: Collection[int] = ()) -> None:
         """Delete the state, except that of the parameters with these numbers."""
         self._hide_state()
+        self._is_settled = False
         for its in (self._shown, self._movable, self._hidden, self._known):
             its.clear()
         self._kept = {name for name in self._kept if name[0] in keep}

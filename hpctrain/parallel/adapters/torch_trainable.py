@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
+from hpctrain.base.notes import warn_caller, warning
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.parallel.adapters.gradients.torch_gradient_hooks import GradientHooks, Terms
 from hpctrain.parallel.adapters.gradients.torch_gradients import GradientsOfPasses, MissingGradients
@@ -26,7 +27,7 @@ from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep
 from hpctrain.parallel.adapters.torch_precision import convert_inputs
 from hpctrain.parallel.adapters.torch_recurrent_weights import flatten_recurrent_layers
 from hpctrain.parallel.adapters.torch_state import TorchState
-from hpctrain.parallel.adapters.torch_step_rounds import StepRounds, cut_rounds
+from hpctrain.parallel.adapters.torch_step_rounds import StepRounds
 from hpctrain.parallel.adapters.torch_whole_step import WholeStep, load_in_full, refuse_state
 from hpctrain.parallel.memory import is_standard
 from hpctrain.parallel.plan import Plan
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
 LoopGradientsFactory = Callable[[torch.nn.Module, TorchBuckets, "GradientAverage"], TorchLoopGradients]
 
 _NUM_FLAGS = 6  # among the notes of `collect`, before those of the optimizers
+_REPLACED_LATE = "this step ignores optimizer state that was replaced or deleted after backward(): do that before it"
 
 
 class TorchTrainable:
@@ -89,6 +91,8 @@ class TorchTrainable:
         self._adds_in_buffers = not (
             plan.gradient_sync.temporary_buffers or plan.precision.sixteen_bits or plan.gradient_sync.is_reproducible
         )
+        self._serves_loop = False
+        self._has_buffers = False  # whether the model had any at the last `collect`, which ranks must combine
         self._are_complete = False  # whether the gradient buffers are, for the next average
         named = [*zip(self._names, self._parameters, strict=True)]
         self._missing_gradients = MissingGradients(named, plan.gradient_sync.gather, self._group.rank, warn)
@@ -99,7 +103,7 @@ class TorchTrainable:
             pieces: Sequence[Sequence[torch.Tensor]] = [[its] for its in self._parameters]
             if isinstance(step, PieceStep):
                 pieces = [[piece.weights for piece in its] for its in step.pieces]
-            connect_matrices(optimizer, pieces, plan, self._names, self._places, self.buckets, self._gradients.has)
+            connect_matrices(optimizer, pieces, plan, self._names, self._places, self.buckets, self._gradients.have)
         self._fused = [FusedStep(optimizer) for optimizer in optimizers]
         self._widens = any(
             bucket.gradient_buffer.dtype != part.weights.dtype
@@ -166,7 +170,7 @@ class TorchTrainable:
             pieces,
             self._parts,
             weights,
-            self._gradients.has,
+            self._gradients.have,
             memory,
             group,
             is_hidden=is_hidden,
@@ -178,8 +182,7 @@ class TorchTrainable:
         is_elementwise = is_standard(optimizer) and not hasattr(optimizer, "over_matrices")
         if not (self._widens and is_elementwise and isinstance(step, PieceStep)) or plan.gradient_sync.is_reproducible:
             return None
-        rounds = cut_rounds([len(part.weights) for part in self._parts], plan.bucket_bytes)
-        return StepRounds(optimizer, self._places, step.pieces, rounds, self._fused[number])
+        return StepRounds(optimizer, self._places, step.pieces, self._parts, plan.bucket_bytes, self._fused[number])
 
     def optimizer_state(self) -> Mapping[str, Mapping[str, torch.Tensor]]:
         """The tensors of the optimizers."""
@@ -217,7 +220,7 @@ class TorchTrainable:
 
     def middle_pass(self) -> AbstractContextManager[object]:
         """Pauses the hooks of parameters if autograd sums the passes in the gradient buffers."""
-        return self._passes.middle_pass() if self._adds_in_buffers else nullcontext()
+        return self._passes if self._adds_in_buffers else nullcontext()
 
     def before_send(self, number: int) -> bool:
         """Rounds the float32 sums of several passes."""
@@ -227,13 +230,12 @@ class TorchTrainable:
             self._gradients.round_sums(self._parameters[slot.index] for slot in self._weights.cuts[number])
         return True
 
-    @on_plain_tensors
     def complete_buffers(self) -> None:
         """Missing gradients are 0."""
         if not self._are_complete:
-            self._marks, self._are_complete = self._gradients.collect(), True
+            with plain():
+                self._marks, self._are_complete = self._gradients.collect(), True
 
-    @on_plain_tensors
     def collect(self, *, adds_to_means: bool = False) -> Notes:
         """Fills in gradients that autograd did not compute.
 
@@ -243,16 +245,20 @@ class TorchTrainable:
         notes of `Statistics`.
         """
         typed = self._passes.typed
-        are_left = typed.has_earlier if typed else not adds_to_means and self._gradients.are_old()
-        is_partial = self._passes.is_partial or bool(typed and typed.has_other_passes)
-        self.complete_buffers()
-        marks, self._are_complete = self._marks, False
-        is_whole, has_changed = any(marks) and not is_partial, self._shares_buffers and self._buffers.has_news()
-        flags = [is_whole, 1, self._passes.has_raised, are_left, has_changed, not (typed and typed.steps_next)]
-        flags += [step.is_foreign() for step in self._steps]
-        return np.concatenate([np.array([*marks, *flags], np.float64), self._statistics.notes(any(marks))])
+        with plain():
+            are_left = typed.has_earlier if typed else not adds_to_means and self._gradients.are_old()
+            is_partial = self._passes.is_partial or bool(typed and typed.has_other_passes)
+            self.complete_buffers()
+            marks, self._are_complete = self._marks, False
+            self._has_buffers = self._shares_buffers and self._buffers.has_any
+            is_whole, has_changed = any(marks) and not is_partial, self._has_buffers and self._buffers.has_news()
+            flags = [is_whole, 1, self._passes.has_raised, are_left, has_changed, not (typed and typed.steps_next)]
+            flags += [step.is_foreign() for step in self._steps]
+            notes = np.array([*marks, *flags], np.float64)
+            if self._statistics.buffers:
+                notes = np.concatenate([notes, self._statistics.notes(any(marks))])
+        return notes
 
-    @on_plain_tensors
     def hand_back(self, notes: Notes) -> None:
         """A parameter for which no rank has a gradient gets none.
 
@@ -271,14 +277,19 @@ class TorchTrainable:
                 f"{', here too' if mine else ''}, while the others continued: if you catch such an error, all "
                 "ranks must skip the batch"
             )
-        check_cleared(int(left), int(ranks), are_used_up=False)
+        if left:
+            check_cleared(int(left), int(ranks), are_used_up=False)
         self._state_changed = [count > 0 for count in foreign]
-        self._missing_gradients.report([index for index, count in enumerate(marks) if count < active], self._marks)
-        with torch.set_grad_enabled(False):  # a third of the calls of no_grad()
+        with plain():
+            if lacking := [index for index, count in enumerate(marks) if count < active]:
+                self._missing_gradients.report(lacking, self._marks)
             self._gradients.hand_back([count > 0 for count in marks])
-            self._statistics.take(notes[statistics_start:])
-            if self._shares_buffers:
-                self._buffers.combine(any_news=bool(changed_buffers))
+            if self._statistics.buffers:
+                with torch.no_grad():
+                    self._statistics.take(notes[statistics_start:])
+            if self._has_buffers or changed_buffers:
+                with torch.no_grad():
+                    self._buffers.combine(any_news=bool(changed_buffers))
 
     def owned_buffers(self) -> Sequence[torch.Tensor]:
         """For temporary buffers only this part is kept."""
@@ -287,8 +298,8 @@ class TorchTrainable:
     def owned_gradients(self) -> Sequence[torch.Tensor]:
         """For 16-bit gradient buffers, float32 copies for the next step."""
         if self._widens:
-            return WideGradients(self.owned_buffers(), [part.weights.dtype for part in self._parts], _converted)
-        return self.owned_buffers()
+            return WideGradients(self._owned_buffers, [part.weights.dtype for part in self._parts], _converted)
+        return [*self._owned_buffers]
 
     def owned_weights(self) -> Sequence[torch.Tensor]:
         """For weights that the model uses in 16 bits, the 32-bit master weights."""
@@ -298,13 +309,13 @@ class TorchTrainable:
         """The parameter."""
         return self._parameters[self._names.index(name)].detach()
 
-    @on_plain_tensors
     def restore_weights(self) -> None:
         """For the weights that optimizers update, and those of the model unless they are gathered for each use."""
-        for step in self._steps:
-            step.take_assigned()
-        if not self._on_demand:
-            self._views.restore()
+        with plain():
+            for step in self._steps:
+                step.take_assigned()
+            if not self._on_demand:
+                self._views.restore()
 
     @on_plain_tensors
     def take_in_weights(self) -> None:
@@ -326,7 +337,7 @@ class TorchTrainable:
         self, model: torch.nn.Module, synchronizer: GradientAverage, *, are_whole: bool
     ) -> TorchLoopGradients | None:
         """Unless they `are_whole`, each `p.grad` of `model` is a `GradientPart` from now on."""
-        plan = synchronizer.plan
+        plan, self._serves_loop = synchronizer.plan, True
         are_averaged = plan.execution_mode.together and not plan.weight_sync.has_replicas
         terms = Terms(of_replicas=are_averaged and plan.num_readers > 1, may_be_read=are_whole)
         if (
@@ -378,20 +389,24 @@ class TorchTrainable:
             parameter, gradient = self._passes.graphs.popitem()
             place = self._place_of[id(parameter)]
             gradient.data.copy_(place.view(self.buckets[place.bucket].gradient_buffer))
-        self._steps[number].begin(() if self._rounds[number] else gradients, self._state_changed[number])
+        step, state_changed = self._steps[number], self._state_changed[number]
+        if self._serves_loop and not state_changed and step.is_foreign():  # ranks have agreed on that in the average
+            warn_caller(warning("optimizer-state-late", _REPLACED_LATE))
+        step.begin(() if self._rounds[number] else gradients, state_changed)
 
     def begin_update(self, number: int, gradients: Sequence[torch.Tensor]) -> None:
         """Updates master weights in rounds, if the optimizer permits it."""
         if rounds := self._rounds[number]:
             assert isinstance(gradients, WideGradients)
-            rounds.run(gradients)
+            rounds.run(gradients, has_state=self._steps[number].is_repeated)
         elif not self._gradient_sync.is_reproducible:  # it keeps the bits of the user's optimizer
-            self._fused[number].begin()
+            self._fused[number].begin(is_repeated=self._steps[number].is_repeated)
 
     def after_step(self, number: int, raised: bool) -> None:
         """Gives the model's parameters back to the optimizer."""
         self._passes.has_raised = self._passes.has_raised or raised
-        self._fused[number].end()
+        if self._fused[number].groups:
+            self._fused[number].end()
         self._steps[number].end(raised)
 
     @on_plain_tensors

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from hpctrain.parallel.step_hooks import EvenSteps
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager, is_transformed
 
@@ -85,7 +84,7 @@ class Unfreezing:
             return False
         synchronizer = self._synchronizer
         is_in_pass = is_transformed() or internals.graph_task_id() != -1
-        if is_in_pass or synchronizer.state.gathering or not isinstance(synchronizer.join_hooks, EvenSteps):
+        if is_in_pass or synchronizer.state.gathering or synchronizer.join_hooks:
             return False
         trained = {
             p for optimizer in synchronizer.optimizers for group in optimizer.param_groups for p in group["params"]

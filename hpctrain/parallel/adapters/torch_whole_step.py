@@ -33,6 +33,8 @@ StateSlice = tuple[Name, tuple[int, ...], int, torch.Tensor]
 class WholeStep:
     """Implements `OptimizerStep` for complete parameters."""
 
+    is_repeated = False  # the loop may replace any tensor of the state
+
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,

@@ -21,6 +21,7 @@ from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.optim.options import OptionsChecksum, as_text, describe_options
 from hpctrain.parallel.memory import is_torch
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.step_hooks import StepCounter
 from hpctrain.parallel.trainable import NUM_AGREEMENT_NOTES, Trainable
 
 Description = Mapping[tuple[str, str], str]
@@ -98,18 +99,16 @@ class OptionAgreement:
 
     num_notes = NUM_AGREEMENT_NOTES
 
-    def __init__(
-        self, optimizers: Sequence[Any], plan: Plan, trainable: Trainable, num_steps: Callable[[], int]
-    ) -> None:
-        """`num_steps` returns the number of completed steps."""
+    def __init__(self, optimizers: Sequence[Any], plan: Plan, trainable: Trainable, steps: StepCounter) -> None:
         self._optimizers = optimizers
         self._gather = plan.gradient_sync.gather
-        self._num_steps = num_steps
+        self._steps = steps
         self._seen_weights = trainable.seen_weights
         has_one_model = plan.execution_mode.together and not plan.weight_sync.has_replicas
         has_one_copy = plan.is_plain and not plan.carries_sums  # whose changes `NodeWeights` compares in full
         are_read = has_one_model and not (plan.weight_sync.on_demand or has_one_copy)
         self._names = [name for bucket in trainable.buckets for name in bucket.names if are_read]
+        self.compares_weights = bool(self._names)
         self._num_late_sums = 0  # they take turns by their own number, because steps may pass in between
         self._late_sum: LateRead | None = None
         self._sample = "", 0.0  # the name of some weights, and their sum
@@ -119,7 +118,7 @@ class OptionAgreement:
     def sample_weights(self) -> None:
         """Add up some weights, of each parameter in turn. Called before each step: the loop may have changed them."""
         if self._names and not self._late_sum:
-            turn, number = divmod(self._num_late_sums or self._num_steps(), len(self._names))
+            turn, number = divmod(self._num_late_sums or self._steps.num_steps, len(self._names))
             flat = self._seen_weights(name := self._names[number]).reshape(-1)
             stride = len(flat) // _MOST_SAMPLES + 1
             sampled = flat[turn % stride :: stride]
@@ -136,24 +135,26 @@ class OptionAgreement:
         self._num_averages += 1
         if not has_batch:
             return (0.0,) * self.num_notes
-        place = float(_AVERAGES * self._num_steps() + self._num_averages & 0xFFFF)
+        place = float(_AVERAGES * self._steps.num_steps + self._num_averages & 0xFFFF)
         if self._late_sum and (arrived := self._late_sum.poll()) is not None:
             self._sample = self._sample[0], _finite(arrived)
         _, total = self._sample
-        return 1, *moments(self._options.of(self._optimizers)), *moments(place), *moments(total)
+        return 1, *moments(self._options.of(self._optimizers), place, total)
 
     def check(self, total: np.ndarray) -> None:
         """Raise ModelError, on all of these ranks, if `total`, the sum of their notes, shows that they differ."""
-        num_ranks, (options, places, weights) = float(total[0]), total[1:].reshape(3, 2).tolist()
+        num_ranks, *sums = total.tolist()
+        options, places, weights = sums[:2], sums[2:4], sums[4:]
         if not are_equal(num_ranks, places):  # other ranks may not be available for details
             raise ModelError(
                 "ranks have made different numbers of backward passes for a step, but each pass averages "
                 "gradients: if some ranks have no samples for a pass, use distribute(..., read_gradients=False, "
                 "accumulate_batches=...); if they have different numbers of batches, use hpctrain.uneven(model)"
             )
-        if not isnan(weights[0]):
+        has_weights = self.compares_weights and not isnan(weights[0])
+        if has_weights:
             self._late_sum = None
-        if not isnan(weights[0]) and not are_equal(num_ranks, weights, _DRIFT):
+        if has_weights and not are_equal(num_ranks, weights, _DRIFT):
             raise ModelError(
                 f'ranks have different weights "{self._sample[0]}": if the loop changes weights, make the same change '
                 "on all ranks. If only one rank knows the new values, send them first: world.broadcast(tensor)"

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 import torch
 
+from hpctrain.base.composing import idle
 from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
@@ -58,9 +59,11 @@ class TorchLoopState:
             self._hooks.append(optimizer.register_state_dict_pre_hook(before, prepend=True))
             self._hooks.append(optimizer.register_state_dict_post_hook(self._after_state_dict))
 
+    @idle
     def begin_step(self, number: int) -> None:
         """Does nothing: the optimizer has the whole model."""
 
+    @idle
     def end_step(self, number: int) -> None:
         """Does nothing."""
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from math import prod
 from typing import TYPE_CHECKING, Any, Protocol
@@ -139,9 +139,10 @@ class TorchShardOptimizer:
         self._marked: set[torch.Tensor] = set()  # parameters with a gradient in the current step
         memory = StateMemory.of_rank([slice(0, len(its)) for its in weights])
         parts = [OwnedPart(its, 0) for its in weights]
-        self._step = PieceStep(
-            self._twin, places, pieces, parts, weights, lambda its: its in self._marked, memory, None
-        )
+        self._step = PieceStep(self._twin, places, pieces, parts, weights, self._are_marked, memory, None)
+
+    def _are_marked(self, parameters: Iterable[torch.Tensor]) -> list[bool]:
+        return [parameter in self._marked for parameter in parameters]
 
     def rates_and_marks(self) -> np.ndarray:
         """Raises ModelError if the optimizer has other groups than the servers."""

@@ -74,7 +74,7 @@ def pieces_of(model: nn.Module, synchronizer: Any, number: int, means: Sequence[
             is_counted = parameter in own and parameter in names and name not in synchronizer.division.tied_elsewhere
             if is_counted and within.start < within.stop:
                 values = means[place.bucket][within.start - part.start : within.stop - part.start].detach().clone()
-                values = values if trainable._gradients.has(parameter) else values.zero_()
+                values = values if trainable._gradients.have([parameter])[0] else values.zero_()
                 elements = slice(within.start - place.start, within.stop - place.start)
                 step[names[parameter]] = Piece(values, synchronizer.plan.parts.get(name, ()), elements)
     return step

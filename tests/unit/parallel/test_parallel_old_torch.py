@@ -46,7 +46,7 @@ def test_our_functions_keep_hooks_and_second_derivatives_in_a_checkpoint(monkeyp
 def test_a_gradient_may_have_another_dtype_without_grad_dtype(monkeypatch):
     monkeypatch.setattr(torch_grad_dtype, "_HAS_GRAD_DTYPE", False)
     weight, gradient = torch.nn.Parameter(torch.ones(2)), torch.tensor([2, 3], dtype=torch.bfloat16)
-    torch_grad_dtype.assign_gradient(weight, gradient)
+    torch_grad_dtype.assign_gradients([(weight, gradient)])
     assert weight.grad is gradient
     assert (gradient.dtype, gradient.tolist()) == (torch.bfloat16, [2, 3])
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import compress
 from typing import Any, Protocol
 
 import torch
 
+from hpctrain.base.composing import idle
 from hpctrain.base.notes import warn_caller, warning
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError
@@ -21,13 +23,19 @@ _MOST_NAMES = 8  # maximum number of names in one warning
 
 
 class Gradients(Protocol):
-    """The gradients of the trained parameters, in the order of the module."""
+    """The gradients of the trained parameters, in the order of the module.
+
+    Attributes:
+        moves_in_batches: whether gradients may stay `p.grad` until `move` takes several at once.
+    """
+
+    moves_in_batches: bool
 
     def watch(self, nodes: Sequence[Any]) -> Sequence[Any]:
         """Register hooks, if needed, that run before autograd adds to `p.grad`. Returns their handles."""
 
-    def move(self, place: ParameterPlace) -> None:
-        """Called when the gradient of a parameter is complete."""
+    def move(self, places: Sequence[ParameterPlace]) -> None:
+        """Called when the gradients of these parameters are complete."""
 
     def close(self, bucket: int) -> None:
         """Called when this pass computes no more gradients for a bucket."""
@@ -44,8 +52,8 @@ class Gradients(Protocol):
     def hand_back(self, marks: Sequence[bool]) -> None:
         """Set gradients to the means, given which parameters have a gradient on any rank."""
 
-    def has(self, parameter: torch.Tensor) -> bool:
-        """Whether the next step updates this parameter."""
+    def have(self, parameters: Iterable[torch.Tensor]) -> list[bool]:
+        """For each of these parameters, whether the next step updates it."""
 
     def num_changes(self) -> int:
         """Number of operations that have changed gradients in place."""
@@ -63,6 +71,8 @@ class _GradientSlot:
     Attributes:
         elements: 1-D.
         view: of these elements, which becomes `p.grad`.
+        storage, address, strides, dtype: of the view, unless the loop has changed it.
+        num_own_uses: see `_num_uses`, while nothing else has the view.
     """
 
     def __init__(self, place: ParameterPlace, gradient_buffer: torch.Tensor) -> None:
@@ -70,37 +80,28 @@ class _GradientSlot:
         self.parameter = place.parameter
         self.elements = gradient_buffer[place.start : place.stop]
         self.view = self._new_view()
-        self._storage = self.view.untyped_storage()
-        self._address = self.elements.data_ptr()
-        self._strides = self.view.stride()
-        self._dtype = gradient_buffer.dtype
-        self._num_own_uses = self._num_uses()
-        self._num_own_tensors = internals.storage_use_count(self._storage._cdata)
+        self.storage = self.view.untyped_storage()
+        self.address = self.elements.data_ptr()
+        self.strides = self.view.stride()
+        self.dtype = gradient_buffer.dtype
+        (self.num_own_uses,) = _num_uses([self])
+        self._num_own_tensors = internals.storage_use_count(self.storage._cdata)
 
     def _new_view(self) -> torch.Tensor:
         return in_own_storage(self._place.shaped(self.elements))
 
-    def _num_uses(self) -> float:
-        """Count the references to the view, and the tensors with its memory; NaN if this torch cannot."""
-        # In older versions of torch, Python's count misses a view that is the `grad` of another parameter.
-        in_torch: float = internals.tensor_use_count(self.view) + internals.storage_use_count(self._storage._cdata)
-        in_python: float = internals.reference_count(self.view)
-        return in_python + in_torch
-
-    def vacate(self) -> bool:
-        """Prepare the elements for other values. Returns whether the loop was still using them."""
-        is_own = self.view.data_ptr() == self._address and self.view.stride() == self._strides
-        if is_own and self._num_uses() == self._num_own_uses:
-            return False
-        if self._storage.data_ptr() != self._address:  # torch has moved it to shared memory, for another process
+    def renew(self) -> None:
+        """Leave the view to the loop, with its values in other memory, and make a new one."""
+        is_own = self.view.data_ptr() == self.address and self.view.stride() == self.strides
+        if self.storage.data_ptr() != self.address:  # torch has moved it to shared memory, for another process
             self.view = self._new_view()
-            self._storage = self.view.untyped_storage()
-            return True
+            self.storage = self.view.untyped_storage()
+            return
         copy = self._new_view().clone()
         if internals.has("swap_data_ptr"):
-            internals.swap_data_ptr(self._storage, copy.untyped_storage())
+            internals.swap_data_ptr(self.storage, copy.untyped_storage())
         else:  # before torch 2.12, tensors made of it, such as p.grad.detach(), keep this memory
-            is_shared = internals.storage_use_count(self._storage._cdata) > self._num_own_tensors
+            is_shared = internals.storage_use_count(self.storage._cdata) > self._num_own_tensors
             if is_shared and not self._is_in_place(self.parameter.grad):
                 warn_caller(
                     warning(
@@ -115,44 +116,76 @@ class _GradientSlot:
                 self.view.data = copy
             copy = self._new_view()
         self.view = copy
-        self._storage = copy.untyped_storage()
-        return True
+        self.storage = copy.untyped_storage()
 
     def _is_in_place(self, gradient: torch.Tensor | None) -> bool:
         """Whether it has the memory which it is about to be copied to; for example `p.grad.T`."""
         if gradient is None or gradient.is_sparse:
             return False
-        return gradient.untyped_storage().data_ptr() == self._storage.data_ptr()
+        return gradient.untyped_storage().data_ptr() == self.storage.data_ptr()
 
-    def is_stored(self) -> bool:
-        """Whether `p.grad` is the view. The user may have set another tensor, or its `data`."""
-        view = self.view
-        return self.parameter.grad is view and view.data_ptr() == self._address and view.stride() == self._strides
-
-    def store(self) -> bool:
-        """Copy `p.grad` into the gradient buffer, and replace it by a view. Returns whether there was a gradient."""
-        parameter = self.parameter
-        gradient = parameter.grad
-        if gradient is None:
-            return False
-        if gradient is self.view and self.is_stored():
-            return True
-        if parameter.dtype != self._dtype:
+    def values_of(self, gradient: torch.Tensor) -> torch.Tensor:
+        """A dense tensor without a graph that can be copied to the view. Raises ModelError for another dtype."""
+        if self.parameter.dtype != self.dtype:
             raise ModelError(
-                f"weights were {self._dtype} when distribute() was called, and are {parameter.dtype} now: call "
+                f"weights were {self.dtype} when distribute() was called, and are {self.parameter.dtype} now: call "
                 "model.half(), .double() or .to(dtype) before distribute(), or use its argument precision"
             )
-        if gradient.requires_grad:  # cheaper than no_grad(), several times for each parameter and step
-            gradient = gradient.detach()
-        dense = densified(gradient)
-        if self.vacate() and self._is_in_place(dense):
-            dense = dense.clone()  # before torch 2.12, for example `p.grad.T`: read everything before writing
-        parameter.grad = self.view.copy_(dense)
-        return True
+        dense = densified(gradient.detach())
+        if self._is_in_place(dense):
+            return dense.clone()  # before torch 2.12, for example `p.grad.T`: read everything before writing
+        return dense
+
+
+def _num_uses(slots: Sequence[_GradientSlot]) -> list[float]:
+    """Count the references to each view, and the tensors with its memory; NaN if this torch cannot."""
+    # In older versions of torch, Python's count misses a view that is the `grad` of another parameter.
+    in_python, in_torch, of_storage = internals.reference_count, internals.tensor_use_count, internals.storage_use_count
+    return [in_python(slot.view) + in_torch(slot.view) + of_storage(slot.storage._cdata) for slot in slots]
+
+
+def _are_stored(slots: Sequence[_GradientSlot]) -> list[bool]:
+    """Whether each `p.grad` is its view. The user may have set another tensor, or its `data`."""
+    return [
+        slot.parameter.grad is slot.view and slot.view.data_ptr() == slot.address and slot.view.stride() == slot.strides
+        for slot in slots
+    ]
+
+
+def _vacate(slots: Sequence[_GradientSlot]) -> list[_GradientSlot]:
+    """Prepare their elements for other values. Returns those that the loop was still using."""
+    in_use = [
+        slot
+        for slot, num_uses in zip(slots, _num_uses(slots), strict=True)
+        if num_uses != slot.num_own_uses or slot.view.data_ptr() != slot.address or slot.view.stride() != slot.strides
+    ]
+    for slot in in_use:
+        slot.renew()
+    return in_use
+
+
+def _store(slots: Sequence[_GradientSlot]) -> None:
+    """Copy each `p.grad` that is not None into the gradient buffer, by one kernel, and replace it by its view."""
+    pairs = zip(slots, _are_stored(slots), strict=True)
+    slots = [slot for slot, is_stored in pairs if not is_stored and slot.parameter.grad is not None]
+    if not slots:
+        return
+    renewed = set(_vacate(slots))
+    sources = []
+    for slot in slots:
+        gradient: Any = slot.parameter.grad
+        if gradient.requires_grad or gradient.is_sparse or slot.parameter.dtype is not slot.dtype or slot in renewed:
+            gradient = slot.values_of(gradient)
+        sources.append(gradient)
+    internals.foreach_copy([slot.view for slot in slots], sources)
+    for slot in slots:
+        slot.parameter.grad = slot.view
 
 
 class GradientsInBuffers:
     """Implements `Gradients`: each `p.grad` is a view of a gradient buffer, in which several passes are summed."""
+
+    moves_in_batches = True
 
     def __init__(self, places: Sequence[ParameterPlace], gradient_buffers: Sequence[torch.Tensor]) -> None:
         """`gradient_buffers`: for each bucket, 1-D, with length and dtype of its weights."""
@@ -164,25 +197,32 @@ class GradientsInBuffers:
         """Needs no hooks."""
         return []
 
-    def move(self, place: ParameterPlace) -> None:
-        """Copies it at once, while it is in the caches."""
+    def move(self, places: Sequence[ParameterPlace]) -> None:
+        """Copies them into the gradient buffers."""
         self._are_means = False
-        self._slot_of[id(place.parameter)].store()
+        _store([self._slot_of[id(place.parameter)] for place in places])
 
+    @idle
     def close(self, bucket: int) -> None:
         """Does nothing: the next pass adds to the gradients."""
 
     def are_old(self) -> bool:
         """Also if the loop has changed them, but not to 0."""
-        return self._are_means and any(slot.is_stored() and bool(slot.view.any()) for slot in self._slots)
+        if not self._are_means:
+            return False
+        return any(bool(slot.view.any()) for slot in compress(self._slots, _are_stored(self._slots)))
 
     def collect(self) -> list[bool]:
         """Includes gradients that were set without a backward pass, or changed since."""
-        marks = [slot.is_stored() or slot.store() for slot in self._slots]
-        for slot, mark in zip(self._slots, marks, strict=True):
-            if not mark:
-                slot.vacate()
-                slot.elements.zero_()
+        marks = _are_stored(self._slots)
+        if all(marks):
+            return marks
+        _store(self._slots)
+        marks = [slot.parameter.grad is not None for slot in self._slots]
+        missing = [slot for slot, mark in zip(self._slots, marks, strict=True) if not mark]
+        _vacate(missing)
+        for slot in missing:
+            slot.elements.zero_()
         return marks
 
     def take_changes(self) -> None:
@@ -195,9 +235,9 @@ class GradientsInBuffers:
             slot.parameter.grad = slot.view if mark else None
         self._are_means = True
 
-    def has(self, parameter: torch.Tensor) -> bool:
-        """The training loop may have set it to None."""
-        return parameter.grad is not None
+    def have(self, parameters: Iterable[torch.Tensor]) -> list[bool]:
+        """The training loop may have set some to None."""
+        return [parameter.grad is not None for parameter in parameters]
 
     def num_changes(self) -> int:
         """Through `p.grad`, or through the pieces that an optimizer gets."""
@@ -237,10 +277,10 @@ class GradientsAddedToMeans(GradientsInBuffers):
             return
         self._are_shown = False
         before, self._means = self._means, {}
-        for slot in self._slots:
+        narrow = [slot for slot in self._slots if slot.dtype.itemsize == 2 and slot.parameter.grad is not None]
+        _store(narrow)
+        for slot in narrow:
             elements = slot.elements
-            if elements.itemsize > 2 or not slot.store():
-                continue
             self._means[slot] = _changed_as(elements, before[slot]) if slot in before else elements.float()
             elements.zero_()
 
@@ -284,28 +324,32 @@ class GradientsOfPasses(GradientsAddedToMeans):
     Until then `p.grad` is 0 after each pass, and the next pass adds to it.
     """
 
+    moves_in_batches = False  # autograd would add the parts of a reentrant checkpoint in 16 bits
+
     def __init__(self, places: Sequence[ParameterPlace], gradient_buffers: Sequence[torch.Tensor]) -> None:
         super().__init__(places, gradient_buffers)
         self._sums: dict[_GradientSlot, torch.Tensor] = {}  # 1-D, by parameter
 
-    def move(self, place: ParameterPlace) -> None:
-        """Adds it to the sum. If `p.grad` is another tensor, `zero_grad()` was called since the last pass."""
+    def move(self, places: Sequence[ParameterPlace]) -> None:
+        """Adds them to the sums. If `p.grad` is another tensor, `zero_grad()` was called since the last pass."""
         self._are_means = False
-        slot = self._slot_of[id(place.parameter)]
-        goes_on = slot in self._sums and slot.is_stored()
-        if not slot.store() or slot.elements.itemsize > 2:
-            return
-        if goes_on:
-            self._sums[slot] += slot.elements
-        else:
-            self._sums[slot] = slot.elements.float()
-        slot.elements.zero_()
+        slots = [self._slot_of[id(place.parameter)] for place in places]
+        were_stored = _are_stored(slots)
+        _store(slots)
+        for slot, was_stored in zip(slots, were_stored, strict=True):
+            if slot.parameter.grad is None or slot.dtype.itemsize > 2:
+                continue
+            if was_stored and slot in self._sums:
+                self._sums[slot] += slot.elements
+            else:
+                self._sums[slot] = slot.elements.float()
+            slot.elements.zero_()
 
     def round_sums(self, parameters: Iterable[torch.Tensor]) -> None:
         """Move the sums of these parameters to the gradient buffers."""
-        for parameter in parameters:
-            slot = self._slot_of[id(parameter)]
-            if (total := self._sums.pop(slot, None)) is not None and slot.is_stored():
+        slots = [self._slot_of[id(parameter)] for parameter in parameters]
+        for slot, is_stored in zip(slots, _are_stored(slots), strict=True):
+            if (total := self._sums.pop(slot, None)) is not None and is_stored:
                 slot.elements.copy_(total.add_(slot.elements))
 
     def collect(self) -> list[bool]:

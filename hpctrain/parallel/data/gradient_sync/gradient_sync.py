@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
+from hpctrain.base.composing import idle
 from hpctrain.collectives.group import Group
 from hpctrain.comm.background import BackgroundTask, BackgroundWorker, Condition
 from hpctrain.comm.communicator import Steps
@@ -163,12 +164,14 @@ class StatelessGradientSync:
         """None: buffers are permanent."""
         return None
 
+    @idle
     def start(self, number: int) -> None:
         """Does nothing: buffers are sent after backward."""
 
     def wait_for_started(self) -> None:
         """Does nothing."""
 
+    @idle
     def end_round(self) -> None:
         """Does nothing: gradients of several passes are added in place."""
 
@@ -188,6 +191,7 @@ class StatelessGradientSync:
         """The number itself: every rank owns everything."""
         return number
 
+    @idle
     def reduced_gradients(self, gradients: Sequence[Any]) -> Sequence[Any]:
         """The gradients of the weights that this rank's optimizer updates."""
         return gradients
@@ -195,6 +199,7 @@ class StatelessGradientSync:
     def skip_step(self) -> None:
         """Does nothing."""
 
+    @idle
     def skip_step_unless_finite(self, means: Sequence[Any]) -> None:
         """Does nothing."""
 
@@ -319,5 +324,6 @@ class InPlaceAccumulation:
         """False: adding the means is less work."""
         return False
 
+    @idle
     def end_pass(self, trainable: Trainable) -> None:
         """Does nothing."""

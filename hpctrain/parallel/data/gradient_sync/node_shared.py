@@ -24,6 +24,7 @@ from hpctrain.collectives import by_size
 from hpctrain.collectives.combine import Step, combine, combine_steps, run_steps
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.node_reduction import domain_sum_steps, sources_to_add
+from hpctrain.collectives.nodes import Nodes
 from hpctrain.comm.background import Condition
 from hpctrain.comm.communicator import Steps
 from hpctrain.comm.operation import Op
@@ -56,52 +57,50 @@ class NodeSharedGradients(StatelessGradientSync):
         # for each gradient buffer, the buffers of all ranks of the node
         self._gradient_buffers: list[list[np.ndarray]] = []
         self._notes: list[np.ndarray] = []
-        self._sums: dict[tuple[int, bool], list[Step]] = {}  # by the arguments of `_sum_steps`
+        self._sums: dict[bool, list[Step]] = {}  # the steps for all buffers, by whether all ranks get the sums
         self.description = f"node_shared ({count(group.local_size, 'rank')}, one copy of the weights)"
 
     def allocate(self, like: Any, length: int, places: Places = ()) -> Any:
         """Allocates memory of this rank that the others of the node can read."""
         mine, everybody = self._memory.per_rank(like, length)
         self._gradient_buffers.append(everybody)
+        self._sums.clear()
         return mine
 
     def finish(self, notes: Notes) -> None:
         """Sum this rank's slices in place."""
-        with self._group.traffic.timed():
-            self._meet(notes)
-            self._sum(everywhere=False)
+        self._group.traffic.run(self._sum, notes, False)
 
     def finish_everywhere(self, notes: Notes) -> None:
         """Sum this rank's slices, and write each into the gradient buffers of all ranks."""
-        with self._group.traffic.timed():
-            self._meet(notes)
-            self._sum(everywhere=True)
-            self._group.nodes.barrier()
+        self._group.traffic.run(self._sum, notes, True)
 
     def add_owners(self, number: float) -> float:
         """The sum over the ranks of the node, in rank order."""
         return sum(self._group.node_comm.gather_objects(number))
 
-    def _meet(self, notes: Notes) -> None:
-        """Wait until the buffers of all ranks of the node are full, and summed within NUMA domains; sum their notes."""
+    def _sum(self, notes: Notes, everywhere: bool) -> None:
+        # The notes are summed once the buffers of all ranks of the node are full.
         if not self._notes:
             _, self._notes = self._memory.per_rank(notes, len(notes))
         self._notes[self._group.local_rank][...] = notes
         self._group.nodes.barrier()
         np.add.reduce(self._notes, axis=0, out=notes)
-        slice_owner = self._group.nodes.slice_owner
-        if len(slice_owner.domains) > 1:
-            for buffers in self._gradient_buffers:
-                if buffers[0].itemsize > 2:  # 16 bits would round the sum of a domain
-                    run_steps(domain_sum_steps(slice_owner, buffers, Op.MEAN))
-            self._group.nodes.barrier()
 
-    def _sum(self, *, everywhere: bool) -> None:
-        """Sum this rank's slices. Preparing the sum of a short slice takes longer than the sum, so it is done once."""
+        # Preparing the sum of a short slice takes longer than the sum, so it is done once.
+        if everywhere not in self._sums:
+            self._sums[everywhere] = [*self._all_steps(everywhere)]
+        for step in self._sums[everywhere]:
+            step()
+
+    def _all_steps(self, everywhere: bool) -> Iterator[Step]:
+        nodes = self._group.nodes
+        if len(nodes.slice_owner.domains) > 1:
+            yield partial(_sum_in_domains, nodes, self._gradient_buffers)
         for number in range(len(self._gradient_buffers)):
-            if (number, everywhere) not in self._sums:
-                self._sums[number, everywhere] = [*self._sum_steps(number, everywhere)]
-            run_steps(self._sums[number, everywhere])
+            yield from self._sum_steps(number, everywhere)
+        if everywhere:
+            yield nodes.barrier
 
     def _sum_steps(self, number: int, everywhere: bool) -> Iterator[Step]:
         """They sum this rank's slice of a bucket into its own gradient buffer, or into those of all ranks."""
@@ -115,6 +114,13 @@ class NodeSharedGradients(StatelessGradientSync):
             return
         for cut, sources in sources_to_add(self._group.nodes.slice_owner, buffers, own):
             yield from combine_steps(sources, [target[cut] for target in targets], Op.MEAN, size)
+
+
+def _sum_in_domains(nodes: Nodes, gradient_buffers: list[list[np.ndarray]]) -> None:
+    for buffers in gradient_buffers:
+        if buffers[0].itemsize > 2:  # 16 bits would round the sum of a domain
+            run_steps(domain_sum_steps(nodes.slice_owner, buffers, Op.MEAN))
+    nodes.barrier()
 
 
 class HierarchicalNodeSharedGradients(NodeSharedGradients):

@@ -18,13 +18,14 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import reduce
+from operator import or_
 from typing import Any, TypeVar
 
 import numpy as np
 
 from hpctrain.arrays.library import bits_of, on_host
 from hpctrain.collectives.group import Group
-from hpctrain.comm.copy_on_write import CopyOnWrite, open_pagemap, runs
+from hpctrain.comm.copy_on_write import CopyOnWrite, open_pagemap, runs, written_views
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError
 from hpctrain.parallel.data.weight_partition import NodeSlices
@@ -33,6 +34,7 @@ from hpctrain.parallel.memory import NodeMemory, StateViews, host_dtype, wrap_li
 
 T = TypeVar("T")
 
+_WEIGHTS, _STATE = 1, 2  # bits for what a rank has changed
 _BUCKETS_IN_FILE = 16  # of optimizer state; one file for all could exceed `ulimit -f`
 _ROUNDING = 64  # tolerance in units of the dtype's precision, because the order of sums may differ
 _FLIPPED = 0.01  # fraction of 16-bit numbers that such differences may round the other way
@@ -56,8 +58,9 @@ class NodeWeights(OneModel):
         self._memory = NodeMemory(group, slices)
         self._seen: list[_Seen] = []
         self._masters: list[_Seen] = []
+        self._pages: list[CopyOnWrite] = []  # of both
         self._watchers: list[Callable[[], None]] = []
-        self._changed: list[np.ndarray] = []  # for each rank of the node, whether it has changed weights, and state
+        self._changed: list[memoryview] = []  # for each rank of the node, the bits for what it has changed
         self.state_views = StateViews()
         self._pagemap = -1
 
@@ -85,7 +88,7 @@ class NodeWeights(OneModel):
             return weights, weights
         if not self._seen:
             segments = self._group.nodes.shared_memory(8, "changes of weights")
-            self._changed = [segment.view(np.int32) for segment in segments]
+            self._changed = [segment.view(np.int32).data for segment in segments]
             self._pagemap = open_pagemap()
             weakref.finalize(self, os.close, self._pagemap)
         views: list[CopyOnWrite] = []
@@ -98,6 +101,7 @@ class NodeWeights(OneModel):
         shared = on_host(bits_of(weights)).view(host_dtype(like))
         here = views[-1].array.view(shared.dtype)[:length]
         kept.append(_Seen(shared, here, views[-1]))
+        self._pages.append(views[-1])
         return weights, wrap_like(like, here)
 
     def loaded_part(self, weights: Any) -> slice:
@@ -113,27 +117,25 @@ class NodeWeights(OneModel):
 
         Raises ModelError, on all ranks of the node, if they have changed weights differently.
         """
-        written = [seen.pages.written(self._pagemap) for seen in self._seen]
-        of_masters = [seen.pages.written(self._pagemap) for seen in self._masters]
-        edited = [view for view in self.state_views.shown if view.is_written(self._pagemap)]
+        written = written_views([*self._pages, *self.state_views.shown], self._pagemap)
+        edited = [view for view in written if view in self.state_views.shown]
         if self._seen:
-            self._changed[self._group.local_rank][0] = any(pages.any() for pages in (*written, *of_masters))
-            self._changed[self._group.local_rank][1] = bool(edited)
-        with self._group.traffic.timed():
-            self._group.nodes.barrier()
-        has_new_weights = any(changed[0] for changed in self._changed)
-        if any(changed[1] for changed in self._changed):
+            own = (_WEIGHTS if len(written) > len(edited) else 0) | (_STATE if edited else 0)
+            self._changed[self._group.local_rank][0] = own
+        self._group.traffic.run(self._group.nodes.barrier)
+        changes = reduce(or_, [changed[0] for changed in self._changed], 0)
+        if changes & _STATE:
             for view in edited:  # ranks that have made the same change write the same bytes
                 view.write_back(self.state_views.shown[view], self._pagemap)
             self.state_views.num_edits += 1
             self._group.nodes.barrier()
-        if has_new_weights:
-            for seen, pages in zip(self._masters, of_masters, strict=True):
-                if pages.any():
+        if changes & _WEIGHTS:
+            for seen in self._masters:
+                if (pages := seen.pages.written(self._pagemap)).any():
                     owned = self._slices.of(seen.node)
                     seen.node[owned] = seen.here[owned]
                     seen.pages.discard(pages)
-            self._take_over(written)
+            self._take_over([seen.pages.written(self._pagemap) for seen in self._seen])
 
     def _take_over(self, written: Sequence[np.ndarray]) -> None:
         node = self._group.node_comm
@@ -191,8 +193,7 @@ class NodeSharedWeights(NodeWeights):
 
     def after_step(self) -> None:
         """Wait for the ranks of the node."""
-        with self._group.traffic.timed():
-            self._group.nodes.barrier()
+        self._group.traffic.run(self._group.nodes.barrier)
 
 
 def _alike(here: np.ndarray, there: np.ndarray) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol, TypeVar
 
+from hpctrain.base.composing import idle
 from hpctrain.parallel.memory import private, private_arrays
 from hpctrain.parallel.state import Segment, StateArrays, StateSource
 from hpctrain.parallel.trainable import Bucket
@@ -152,6 +153,7 @@ class StatelessWeightSync:
         """None: weights are permanent."""
         return None
 
+    @idle
     def gathered(self) -> AbstractContextManager[object]:
         """Does nothing: weights are permanent, or gather themselves."""
         return nullcontext()
@@ -228,6 +230,7 @@ class PrivateWeights:
         """Only the value of this rank."""
         return [value]
 
+    @idle
     def before_step(self) -> None:
         """Does nothing: no other rank reads these weights."""
 
@@ -249,5 +252,6 @@ class OneModel(StatelessWeightSync):
 class ReplicatedWeights(PrivateWeights, OneModel):
     """Implements `WeightSync`: every rank makes the same update with the same gradients. Bytes sent: 0."""
 
+    @idle
     def after_step(self) -> None:
         """Does nothing: every rank has updated all weights."""
