@@ -11,7 +11,7 @@ from itertools import chain
 from typing import Any
 
 from hpctrain.assembly.chunks import Chunks, Pass
-from hpctrain.base.composing import has_work, within
+from hpctrain.base.composing import unless_idle, within
 from hpctrain.data.batch import Batch
 from hpctrain.errors import HpctrainError
 from hpctrain.layout.schedules.instructions import (
@@ -28,7 +28,6 @@ from hpctrain.layout.schedules.instructions import (
     Reduce,
     Send,
 )
-from hpctrain.parallel.data.weight_sync.weight_sync import StatelessWeightSync
 from hpctrain.parallel.messages.payload import Arrival, NoGradient
 from hpctrain.parallel.plan import Plan
 
@@ -55,8 +54,8 @@ class Executor:
         self._must_pass = plan.passes_are_collective
         # No bound method: a cycle would keep the last activations until Python collects garbage.
         self._execute = Executor._with_messages if plan.messages else Executor._in_order
-        if has_work(plan.weight_sync, StatelessWeightSync.gathered):
-            self._execute = within(plan.weight_sync.gathered, self._execute)
+        if gathered := unless_idle(plan.weight_sync.gathered):
+            self._execute = within(gathered, self._execute)
 
     def begin(self, batches: Sequence[Batch], lengths: Sequence[int], scale: float, num_passes: int) -> None:
         """`batches` are the micro-batches by number, of these `lengths`. Ranks may skip passes of empty ones.

@@ -11,11 +11,6 @@ T = TypeVar("T")
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 
-def has_work(part: object, default: Callable[..., Any]) -> bool:
-    """Whether an object has another method than this one of its base class, which does nothing."""
-    return getattr(getattr(part, default.__name__), "__func__", None) is not default
-
-
 def within(context: Callable[[], AbstractContextManager[object]], function: Callable[P, T]) -> Callable[P, T]:
     """The function, with each call in a new context."""
 

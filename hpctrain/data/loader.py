@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from itertools import accumulate, islice, pairwise
@@ -100,8 +100,8 @@ class Loader:
         drop_last: bool = False,
         defer_errors: bool = False,
         order: SampleOrder = "auto",
-        is_in_memory: Callable[[], bool] = lambda: False,
-        has_free_core: bool = True,
+        reads_in_turn: Callable[[], bool] = lambda: False,
+        reads_together: bool = False,
     ) -> None:
         """Batches of `batch_size` samples over all ranks; `prefetch` of them are prepared in advance (0: none).
 
@@ -109,13 +109,13 @@ class Loader:
         rank. More blocks need data that every rank can read.
 
         `defer_errors`: a batch that cannot be read raises nothing; it and all later ones are an `UnreadBatch`.
-        `is_in_memory`: says before each pass whether a batch is only a gather. Small batches are then read together,
-        and unless the rank `has_free_core`, without a thread, which would only take time from the steps.
+        `reads_in_turn`: says before each pass whether a thread would only take time from the steps.
+        `reads_together`: small batches are read in groups. It needs a `Dataset`.
         """
         if drop_last and len(dataset) < batch_size:
             raise DataError(f"data.drop_last leaves no batch of {batch_size:,} in {len(dataset):,} samples: omit it")
         self.drop_last = drop_last
-        self._is_in_memory, self._has_free_core = is_in_memory, has_free_core
+        self._reads_in_turn, self._reads_together = reads_in_turn, reads_together
         self.error: HpctrainError | None = None
         self.draw: DrawBatch | None = None
         self._order: SampleOrder = order
@@ -268,31 +268,42 @@ class Loader:
         return slice(cuts[0].start, cuts[-1].stop) if cuts else slice(0, 0)
 
     def _read_all(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
-        is_in_memory = self._is_in_memory()
-        depth = self._prefetch if self._has_free_core or not is_in_memory else 0
-        if is_in_memory and not (self._defer_errors or self.draw):  # an error and a draw belong to one step
-            return _flattened(ahead(self._read_together(places), depth))
+        depth = 0 if self._reads_in_turn() else self._prefetch
+        if self._reads_together and not (self._defer_errors or self.draw):  # retries and draws belong to one step
+            return _flattened(ahead(self._read_in_groups(places), depth))
         return ahead(map(self._read, places), depth)
 
-    def _read_together(self, places: Iterator[BatchPlace]) -> Iterator[list[Batch]]:
-        """Lists of batches, each from one gather. A thread that hands over each small batch would halt the steps."""
+    def _read_in_groups(self, places: Iterator[BatchPlace]) -> Iterator[list[Batch]]:
+        """Each time that a thread hands something over, it takes the interpreter from a step, for longer than a small
+        model computes.
+        """
         dataset = cast(Dataset, self._dataset)
         num_values = self.full_batch()[0] * (prod(dataset.sample_shape) + dataset.num_outputs)
         length = min(max(_VALUES_AT_ONCE // max(num_values, 1), 1), _BATCHES_AT_ONCE)
+        while group := [*islice(places, length)]:
+            batches: list[Batch] = []
+            if len(group) > 1 and not group[0].read:
+                with suppress(DataError):  # the steps before the damaged sample are still made
+                    batches = self._read_at_once(dataset, group)
+            try:
+                for place in group[len(batches) :]:
+                    batches.append(self._read(place))
+            except DataError:
+                yield batches
+                raise
+            yield batches
+
+    def _read_at_once(self, dataset: Dataset, places: Sequence[BatchPlace]) -> list[Batch]:
         # The address of the inputs may change the rounding of a product. Engines for torch and GPUs align them.
         needs_copies = dataset.allocate is np.empty and not dataset.left_to_device
-        while group := [*islice(places, length)]:
-            if len(group) == 1 or group[0].read:
-                yield [*map(self._read, group)]
-                continue
-            read = self._read(replace(group[0], ids=np.concatenate([place.ids for place in group])))
-            batches, start = [], 0
-            for place in group:
-                cut = slice(start, start + len(place.ids))
-                inputs = read.inputs[cut].copy("K") if needs_copies else read.inputs[cut]
-                batches.append(Batch(inputs, read.targets[cut], place.ids, place.global_size, place.epoch, place.index))
-                start = cut.stop
-            yield batches
+        read = self._read(replace(places[0], ids=np.concatenate([place.ids for place in places])))
+        batches, start = [], 0
+        for place in places:
+            cut = slice(start, start + len(place.ids))
+            inputs = read.inputs[cut].copy("K") if needs_copies else read.inputs[cut]
+            batches.append(Batch(inputs, read.targets[cut], place.ids, place.global_size, place.epoch, place.index))
+            start = cut.stop
+        return batches
 
     def _read(self, place: BatchPlace) -> Batch:
         dataset, ids, where = cast(Dataset, self._dataset), place.ids, (place.global_size, place.epoch, place.index)

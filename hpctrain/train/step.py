@@ -7,12 +7,12 @@ from functools import partial
 from typing import Any
 
 from hpctrain.assembly.step import StepPasses
-from hpctrain.base.composing import has_work
+from hpctrain.base.composing import unless_idle
 from hpctrain.data.batch import Batch
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.votes import AgreedVotes, Votes
-from hpctrain.train.engines.engine import ComputeBatch, Engine, EngineDefaults
+from hpctrain.train.engines.engine import ComputeBatch, Engine
 from hpctrain.train.step_sums import StepSums
 
 
@@ -25,7 +25,7 @@ class JobStep:
         self._engine, self._synchronizer, self._timer = engine, synchronizer, timer
         self._passes = StepPasses(engine, synchronizer.plan, synchronizer)
         self._sums = StepSums(self._passes, synchronizer, wants_end)
-        self._has_flags = has_work(engine, EngineDefaults.flags)
+        self._flags = unless_idle(engine.flags)
         self._pass_log = timer.passes if synchronizer.plan.messages or timer.passes.has_trace else None
         passes = partial(self._passes.compute_gradients, self._pass_log.timed if self._pass_log else iter)
         self._compute = engine.around_passes(passes, trains=True)
@@ -52,8 +52,8 @@ class JobStep:
 
         # Agree on the metrics and the votes. A task may then add gradients, which need another average.
         timer.switch("other")
-        agreed = sums.agree(carried.total, gradient, engine.flags() if self._has_flags else ())
-        if self._has_flags and engine.settle(agreed.flags):
+        agreed = sums.agree(carried.total, gradient, self._flags() if self._flags else ())
+        if self._flags and engine.settle(agreed.flags):
             gradient, *norms = self._average()
             agreed = sums.agree(None, gradient, ())
         if self._pass_log:

@@ -14,7 +14,7 @@ from functools import cache, partial
 from math import isfinite, nan
 from typing import TYPE_CHECKING, Any, cast
 
-from hpctrain.base.composing import has_work
+from hpctrain.base.composing import unless_idle
 from hpctrain.base.notes import warning
 from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.checkpoint.weights import EMA
@@ -39,7 +39,6 @@ from hpctrain.run.saving.model_state import ModelState
 from hpctrain.run.saving.save_layout import SaveLayout
 from hpctrain.run.votes import AgreedVotes, Interruption, late_sums
 from hpctrain.train.canary.canary import ENTRY, Canary
-from hpctrain.train.canary.probe import Probe
 from hpctrain.train.data_advice import DataWaits
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.job_task import TrainingData
@@ -155,6 +154,7 @@ class Trainer:
         self._has_task = self.engine.task is not None
         self._note_once = cache(run.note)
         self._checks: StepChecks | None = None
+        self._next_checked = 0  # the first step that `_checks` must see
         self._task_check: TaskCheck | None = None
         if self._has_task and run.settings.run.checks:
             self._open_checks()
@@ -330,7 +330,7 @@ class Trainer:
         self._counts_samples = not any(plan.axes[axis].rank for axis in ("pipeline", "tensor", "domain"))
 
         self._before_passes: list[Callable[[Batch], None]] = []
-        if self.canary and has_work(self.canary.probe, Probe.on_batch):
+        if self.canary and unless_idle(self.canary.probe.on_batch):
             self._before_passes.append(self.canary.probe.on_batch)
         if self.engine.class_weights and not run.privacy:
             self._before_passes.append(self._weigh_classes)
@@ -380,9 +380,10 @@ class Trainer:
             on_batch((batch.ids, batch.inputs, batch.targets), len(batch.ids))
         for prepare in self._before_passes:
             prepare(batch)
-        if self._checks:
-            self._checks.begin_step()
-            self._checks.on_batch((batch.inputs, batch.targets))
+        checks = self._checks if number >= self._next_checked else None
+        if checks:
+            checks.begin_step()
+            checks.on_batch((batch.inputs, batch.targets))
         agreed = self._job_step.run(batch, rate, self.stops.votes())
         if run.privacy:  # its epoch was a secret key
             batch = replace(batch, epoch=self.epoch)
@@ -406,8 +407,8 @@ class Trainer:
             sums += late
 
         # Record the step.
-        if self._checks:
-            self._check_step(self._checks)
+        if checks:
+            self._check_step(checks)
         norm = {"gradient_norm": self.synchronizer.gradient_norm} if is_logged and agreed.is_finite else {}
         ended = self._record(batch, sums, seconds, {**norm, "learning_rate": rate})
         for callback in self.callbacks:
@@ -451,6 +452,7 @@ class Trainer:
             if plan.execution_mode.together:
                 checks.compare_replicas(plan.num_replicas)
         checks.end_step()
+        self._next_checked = self.step + 1 + checks.skip_steps()
 
     def _train_unfrozen(self) -> None:
         """After callbacks. The moving average of a weight that was frozen so far is the weight itself."""

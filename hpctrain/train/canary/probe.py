@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from hpctrain.arrays.global_generators import generators_kept
+from hpctrain.base.composing import idle
 from hpctrain.data.batch import Batch
 from hpctrain.errors import HpctrainError
 from hpctrain.layout.rank_group import ALONE, RankGroup
@@ -65,6 +66,7 @@ class Probe:
         self.arguments: dict[str, str] = {}
         self.origins, self.ranks, self._why_skipped = origins, ranks, why_skipped
 
+    @idle
     def on_batch(self, batch: Batch) -> None:
         """This rank is about to train on it."""
 

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Protocol
 
 from hpctrain.assembly.chunks import Chunks
+from hpctrain.base.composing import idle
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.parallel.metric_sums import MetricSums
@@ -53,6 +54,7 @@ class EngineDefaults(Protocol):
         """Context in which the outputs of a pass are predictions, also if those of an evaluation are losses."""
         return nullcontext()
 
+    @idle
     def flags(self) -> list[bool]:
         """After the passes of a step: what all ranks must learn of each other before the update. As many on each."""
         return []

@@ -202,6 +202,7 @@ class BuiltInTask:
         is_remote = is_url(job.data.path) or is_url(job.data.test_path)
         batch_size = job.training.batch_per_rank * plan.num_replicas or job.training.batch_size
         num_cores = min(len(usable_cores()), cores_of_node() // plan.world.local_size)
+        is_host_busy = not plan.is_on_device and num_cores <= 1
         loader = partial(
             Loader,
             batch_size=batch_size,
@@ -211,8 +212,8 @@ class BuiltInTask:
             prefetch=job.data.prefetch,
             num_parts=job.training.micro_batches if job.training.reproducible else 0,
             defer_errors=is_remote,
-            is_in_memory=lambda: data.is_in_memory,
-            has_free_core=plan.is_on_device or num_cores > 1,
+            reads_in_turn=lambda: is_host_busy and data.is_in_memory,
+            reads_together=True,
         )
         model_state = ModelState(synchronizer)
         num_replicas = replicas_of_rate(job.schedule, job.parallel, self._run, plan)

@@ -475,3 +475,29 @@ def test_a_model_without_placements_is_told_the_method_to_add(group, folder, mon
     monkeypatch.delattr(Net, "tensor_placements")
     with pytest.raises(hpctrain.ModelError, match=r"a Net does not define .* def tensor_placements\(self\)"):
         fit(Words(), folder, f"parallel.tensor={group.size}")
+
+
+def test_each_batch_of_an_evaluation_begins_without_dropout_and_is_read_with_autograd(folder):
+    modes, reads = [], []
+
+    class MonteCarlo(Words):
+        def collate(self, samples):
+            reads.append(torch.is_grad_enabled())
+            return super().collate(samples)
+
+        def model(self):
+            self.net = super().model()
+            return self.net
+
+        def inputs(self, batch):
+            if not torch.is_grad_enabled():
+                modes.append(self.net.training)
+                self.net.train()
+            return super().inputs(batch)
+
+        def datasets(self):
+            return TRAIN, TEXTS[:24]
+
+    hpctrain.fit(MonteCarlo(), *QUIET, "training.max_steps=1", "run.checks=false", f"run.dir={folder}")
+    assert modes[-3:] == [False] * 3
+    assert reads[-3:] == [True] * 3

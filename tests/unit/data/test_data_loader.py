@@ -71,11 +71,11 @@ def test_an_epoch_is_the_same_in_any_world(open_ranks: Open, archive: str, size:
         assert [len(batch) for batch in found] == [7, 7, 7, 7, 3]
 
 
-@pytest.mark.parametrize("has_free_core", [False, True])
+@pytest.mark.parametrize("prefetch", [0, 2])
 @pytest.mark.parametrize(("size", "partition"), [(1, "batch"), (3, "range"), (8, "batch")])
-def test_small_batches_in_memory_are_read_together(open_ranks, archive, monkeypatch, size, partition, has_free_core):
+def test_small_batches_are_read_together(open_ranks, archive, monkeypatch, size, partition, prefetch):
     opened = open_ranks(size, partition=partition, source="npy", path=archive, test_fraction=0.0)
-    singly, together = loaders(opened), loaders(opened, is_in_memory=lambda: True, has_free_core=has_free_core)
+    singly, together = loaders(opened), loaders(opened, reads_together=True, prefetch=prefetch)
 
     def contents(batches):
         return [
@@ -87,6 +87,23 @@ def test_small_batches_in_memory_are_read_together(open_ranks, archive, monkeypa
     monkeypatch.setattr(Dataset, "read", lambda dataset, ids: reads.append(ids) or read(dataset, ids))
     assert [(contents(loader.epoch(2, 1)), contents(loader.evaluation(4))) for loader in together] == expected
     assert len(reads) == 2 * size
+
+
+def test_the_batches_before_a_damaged_sample_are_served_from_their_group(open_ranks, archive, monkeypatch):
+    (loader,) = loaders(
+        open_ranks(1, source="npy", path=archive, test_fraction=0.0), shuffle=False, reads_together=True
+    )
+    read, served = Dataset.read, []
+
+    def damaged(dataset, ids):
+        if 15 in ids:
+            raise DataError("sample 15 is damaged")
+        return read(dataset, ids)
+
+    monkeypatch.setattr(Dataset, "read", damaged)
+    with pytest.raises(DataError, match="sample 15"):
+        served.extend(batch.index for batch in loader.epoch(0))
+    assert served == [0, 1]
 
 
 def test_each_epoch_has_its_own_order_unless_not_shuffled(open_ranks: Open, archive: str) -> None:
