@@ -339,6 +339,7 @@ class NnTrainable:
         for remove in [*self._stop, *(self._transient.stop if self._transient else ())]:
             remove()
         self._optimizer.gradients.clear()
+        self._optimizer.forget_views()
         if isinstance(self._optimizer, Muon):
             self._optimizer.over_matrices = self._optimizer.alone
         for bucket, own, slots in zip(self.buckets, self._own_weights, self._cuts, strict=True):

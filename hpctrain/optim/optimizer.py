@@ -136,9 +136,10 @@ class Optimizer(ABC):
             for key, value in values.items()
         }
         self._scratch = _scratch([parameter.value for _, parameter in parameters])
-        self._forget_views()
+        self.forget_views()
 
-    def _forget_views(self) -> None:
+    def forget_views(self) -> None:
+        """Internal: release the views that steps keep of the parameters, their gradients and the state."""
         self._blocks: _Views[_UpdateBlock] = _Views()
         self._joined_gradients: _Views[Sequence[Array]] = _Views()
 
@@ -252,7 +253,7 @@ class Optimizer(ABC):
                 or it has one dimension and holds only the part that `step` updates.
         """
         self._state[key] = move(self._state[key])
-        self._forget_views()
+        self.forget_views()
 
     def over(self, parameters: Sequence[tuple[str, ValueAndGradient]]) -> Self:
         """Internal: return an optimizer with the same class and options for other parameters.

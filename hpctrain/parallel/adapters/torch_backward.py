@@ -102,7 +102,9 @@ class BackwardPasses:
         self._waiting: list[ParameterPlace] = []  # whose gradients are computed, but not moved yet
         self._waiting_bytes = 0
         self._batch_bytes = 0
-        if self._gradients.moves_in_batches:
+        # Autograd has a thread for each device, which must not move the gradients of another.
+        is_on_one_device = len({bucket.gradient_buffer.device for bucket in weights.buckets}) == 1
+        if self._gradients.moves_in_batches and is_on_one_device:
             self._batch_bytes = plan.bucket_bytes if plan.is_on_device else min(plan.bucket_bytes, _BATCH_BYTES)
         itemsizes = [bucket.gradient_buffer.itemsize for bucket in weights.buckets]
         self._sizes = [(place.stop - place.start) * itemsizes[place.bucket] for place in self._places]

@@ -11,6 +11,7 @@ from torch import nn
 
 import hpctrain
 from hpctrain import Group
+from hpctrain.parallel.adapters import torch_step_rounds
 from hpctrain.parallel.adapters.torch_trainable import TorchTrainable
 
 
@@ -69,6 +70,24 @@ def test_rounds_equal_one_update(
     in_rounds = train()
     monkeypatch.setattr(TorchTrainable, "_make_rounds", lambda *_: None)
     assert all(map(torch.equal, in_rounds, train()))
+
+
+@pytest.mark.on_gpu
+def test_rounds_use_the_memory_that_is_free_below_the_peak(
+    group: Group, device: torch.device, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model, optimizer = distributed(group, device, 12, torch.optim.Adam, read_gradients=False)
+    num_rounds, cut = list[int](), torch_step_rounds.cut_rounds
+    monkeypatch.setattr(torch_step_rounds, "cut_rounds", lambda *its: num_rounds.append(len(cut(*its))) or cut(*its))
+    for activation_bytes in (0, 0, 0, 2**22):
+        backward(group, device, model)
+        torch.cuda.reset_peak_memory_stats()
+        torch.empty(activation_bytes, dtype=torch.uint8, device=device)
+        peak = torch.cuda.max_memory_allocated()
+        optimizer.step()
+    assert num_rounds == [12, 12, 12, 1]
+    assert torch.cuda.max_memory_allocated() == peak
+    hpctrain.close(model)
 
 
 def test_a_round_that_raises_gives_the_parameters_back(group: Group, device: torch.device) -> None:

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import copy
 import tracemalloc
 from types import SimpleNamespace
 from typing import Any
@@ -157,3 +158,53 @@ def test_a_step_allocates_no_array() -> None:
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert peak < 20_000, "bytes; one array has 800,000"
+
+
+def in_one_buffer(sizes: list[int]) -> list[tuple[str, Any]]:
+    values, gradients = np.random.default_rng(0).normal(size=(2, sum(sizes))).astype(np.float32)
+    cuts = np.cumsum(sizes)[:-1]
+    pairs = zip(np.split(values, cuts), np.split(gradients, cuts), strict=True)
+    return [(str(number), SimpleNamespace(value=x, gradient=g)) for number, (x, g) in enumerate(pairs)]
+
+
+def test_neighbours_in_a_buffer_are_updated_together_with_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes, update = list[int](), Sgd._update
+    together = in_one_buffer([3, 17, 5, 9])
+    apart = copy.deepcopy(together)
+    optimizers = [Sgd(parameters, lr=0.1, weight_decay=0.3) for parameters in (together, apart)]
+    monkeypatch.setattr(Sgd, "_update", lambda self, x, *others: sizes.append(x.size) or update(self, x, *others))
+    for optimizer in optimizers:
+        optimizer.lr_factors["3"] = 0.5
+        optimizer.step()
+    assert sizes[:2] == [25, 9]
+    assert len(sizes) == 6
+    for (_, first), (_, second) in zip(together, apart, strict=True):
+        assert np.array_equal(first.value, second.value)
+
+
+def test_a_later_step_follows_new_arrays_and_factors() -> None:
+    (_, first), (_, second) = parameters = make_parameters()
+    optimizer = Sgd(parameters, lr=1.0)
+    optimizer.step()
+    first.value = np.full((2, 4), 8.0)
+    optimizer.step()
+    assert (first.value == 7.5).all()
+    optimizer.lr_factors["a"] = 0.0
+    optimizer.step()
+    assert (first.value == 7.5).all()
+
+    # A flat array of a transposed gradient is a copy, which must not outlive its step.
+    second.value[...], second.gradient = 0, np.ones((4, 2)).T
+    optimizer.step()
+    second.gradient *= 2
+    optimizer.step()
+    assert (second.value == -3).all()
+
+
+def test_a_copy_of_an_optimizer_updates_its_own_parameters() -> None:
+    optimizer = Sgd(make_parameters(), lr=1.0)
+    optimizer.step()
+    copied = copy.deepcopy(optimizer)
+    copied.step()
+    assert all((parameter.value == 0.5).all() for _, parameter in optimizer.parameters)
+    assert all((parameter.value == 0).all() for _, parameter in copied.parameters)
