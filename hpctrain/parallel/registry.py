@@ -36,8 +36,11 @@ class DistributedModel:
 
     def first_of(self, parameters: Iterable[Any]) -> str:
         """The name of the first parameter that belongs to the model; empty if none does."""
-        found = ((self.names.get(id(parameter)), parameter) for parameter in parameters)
-        return next((entry[1] for entry, parameter in found if entry and entry[0]() is parameter), "")
+        for parameter in parameters:
+            entry = self.names.get(id(parameter))
+            if entry and entry[0]() is parameter:
+                return entry[1]
+        return ""
 
 
 class _Held:
