@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping
+from contextlib import ExitStack
 from functools import partial
 from zlib import crc32
 
@@ -27,8 +28,9 @@ _NUM_SAMPLES = 16  # weights of each parameter
 class OptimizerAgreement:
     """The comparison for one optimizer. All ranks of `process_set` call both methods in each step."""
 
-    def __init__(self, process_set: ProcessSet) -> None:
-        self._process_set = process_set
+    def __init__(self, process_set: ProcessSet, layout: str) -> None:
+        """`layout`: a description of the parameters, which the first step compares."""
+        self._process_set, self._layout = process_set, layout
         self._has_stepped = False
         self._options = OptionsChecksum()
         self._handles: list[Handle] = []  # in progress
@@ -51,6 +53,8 @@ class OptimizerAgreement:
         said = Announcement(f"optimizer.{first} (see broadcast_optimizer_state)", "barrier", description)
         self._handles.append(Handle(self._process_set, Operation(said), lambda _: None))
         if not self._has_stepped:
+            said = Announcement(f"parameters.{first}", "barrier", self._layout)
+            self._handles.append(Handle(self._process_set, Operation(said), lambda _: None))
             few = (host_array(parameter.detach().reshape(-1)[:_NUM_SAMPLES].clone()) for parameter in names)
             number = crc32(b"".join(array.tobytes() for array in few)) & 0xFFFF
             sums = torch.tensor([1, *moments(number)])
@@ -60,8 +64,9 @@ class OptimizerAgreement:
     def finish(self) -> None:
         """Wait for it. Raises HorovodInternalError on all ranks if optimizers differ."""
         handles, self._handles, self._has_stepped = self._handles, [], True
-        for handle in reversed(handles):
-            synchronize(handle)
+        with ExitStack() as waits:  # also after an error, so that the names of all are free again
+            for handle in handles:
+                waits.callback(synchronize, handle)
 
 
 def _warn(process_set: ProcessSet, sums: torch.Tensor) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 _KINDS = torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW
+_TYPES = torch.Tensor, torch.nn.Parameter
 _DTYPES = torch.float32, torch.float64
 _CHOICES = "fused", "foreach", "capturable", "differentiable"  # choices of the script: None or False if it made none
 
@@ -45,19 +46,16 @@ def _can_be_fused(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> bo
         if parameter.grad is not None:
             state = {name: its for name, its in optimizer.state.get(parameter, {}).items() if its is not None}
             states.add(tuple(state))
-            arrays = [parameter, parameter.grad, *(its for name, its in state.items() if name != "step")]
-            if not all(_is_plain(array, parameter) for array in arrays):
+            arrays = [parameter, parameter.grad, *[its for name, its in state.items() if name != "step"]]
+            if not _are_plain(arrays, parameter):
                 return False
     return len(states) == 1  # those of SGD must all have a momentum, or none
 
 
-def _is_plain(array: torch.Tensor, parameter: torch.Tensor) -> bool:
-    return (
-        type(array) in (torch.Tensor, torch.nn.Parameter)
-        and array.is_cpu
-        and array.layout == torch.strided
-        and array.dtype == parameter.dtype
-        and array.dtype in _DTYPES
-        and array.shape == parameter.shape
-        and array.is_contiguous()
-    )
+def _are_plain(arrays: list[torch.Tensor], parameter: torch.Tensor) -> bool:
+    dtype, shape = parameter.dtype, parameter.shape
+    for array in arrays:
+        is_dense = type(array) in _TYPES and array.is_cpu and array.layout == torch.strided
+        if not (is_dense and array.dtype == dtype and array.shape == shape and array.is_contiguous()):
+            return False
+    return dtype in _DTYPES

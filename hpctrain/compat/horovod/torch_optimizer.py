@@ -1,7 +1,8 @@
 """DistributedOptimizer: an optimizer that averages gradients over all ranks before each step.
 
 Each gradient is sent as soon as `backward()` has computed it, while the next ones are computed. On GPUs gradients are
-sent in buckets, because a negotiation for each would take longer than its kernels.
+sent in buckets, because a negotiation for each would take longer than its kernels. On CPUs small ones are sent
+together: see `torch_packs.py`.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from hpctrain.compat.horovod.torch_allreduce import allreduce_async_, grouped_al
 from hpctrain.compat.horovod.torch_compression import Compression, Compressor
 from hpctrain.compat.horovod.torch_fused import fused
 from hpctrain.compat.horovod.torch_handles import Handle, Tensors, device_of, synchronize
+from hpctrain.compat.horovod.torch_packs import describe_packs, packed, packs_of, unpack
 from hpctrain.compat.horovod.torch_sparse import sparse_allreduce_async
 from hpctrain.compat.horovod.torch_stream import FUSION_BYTES
 from hpctrain.layout.blocks import blocks
@@ -135,13 +137,19 @@ class _GradientsOfAllRanks(_OfAllRanks):
         self._has_buckets = (
             groups is None and self.process_set.included() and bool(device_of(trained, self.process_set))
         )
-        self._groups = _buckets(trained) if self._has_buckets else _groups(trained, groups)
+        # The compressor of a script may need each gradient alone, to find its scale.
+        may_pack = groups is None and self._compression in (Compression.none, Compression.fp16)
+        packs = packs_of(trained, self._parameter_names) if may_pack and not self._has_buckets else []
+        self._num_packs = len(packs)  # they are the first groups
+        in_packs = {*chain(*packs)}
+        others = [parameter for parameter in trained if parameter not in in_packs]
+        self._groups = [*packs, *(_buckets(others) if self._has_buckets else _groups(others, groups))]
         self._group_of = {parameter: number for number, group in enumerate(self._groups) for parameter in group}
-        self._hook = partial(_call, weakref.WeakMethod(self._count_pass))  # an optimizer that was deleted is not called
+        self._hook = partial(_on_gradient, weakref.ref(self))  # an optimizer that was deleted is not called
         self._lock = threading.Lock()  # autograd has a thread for each GPU
         self._hooked: set[torch.Tensor] = set()
         self._handles: dict[int, list[Callable[[], None]]] = {}  # by group
-        self._agreement = OptimizerAgreement(self.process_set)
+        self._agreement = OptimizerAgreement(self.process_set, describe_packs(packs, self._parameter_names))
         self._is_synchronized, self._synchronizes = False, True
         self._follow_parameters()
         self.set_backward_passes_per_step(self.backward_passes_per_step)
@@ -166,13 +174,14 @@ class _GradientsOfAllRanks(_OfAllRanks):
         self._has_gradients = False
 
     def _count_pass(self, parameter: torch.Tensor) -> None:
-        if not self._passes_left[parameter]:
+        passes_left = self._passes_left[parameter]
+        if not passes_left:
             raise AssertionError(
                 f"{self._parameter_names[parameter]} got a gradient more than backward_passes_per_step="
                 f"{self.backward_passes_per_step} times before step(): call step(), or give a larger number"
             )
         self._has_gradients = True
-        self._passes_left[parameter] -= 1
+        self._passes_left[parameter] = passes_left - 1
         number = self._group_of[parameter]
         with self._lock:
             if parameter.is_cuda:
@@ -182,17 +191,18 @@ class _GradientsOfAllRanks(_OfAllRanks):
                 for stream in self._streams.get(number, ()):
                     if stream != (current := torch.cuda.current_stream(stream.device)):
                         current.wait_stream(stream)
-                self._handles[number] = self._start(self._groups[number])
+                self._handles[number] = self._start(number)
 
-    def _start(self, group: Tensors) -> list[Callable[[], None]]:
+    def _start(self, number: int) -> list[Callable[[], None]]:
         """Start to reduce the gradients of a group; returns functions that wait for them.
 
         A rank without a gradient uses zeros. Parameters that are currently not trained are skipped, as in the
         optimizer.
         """
         self._agreement.begin(self, self._parameter_names)
+        group, is_pack = self._groups[number], number < self._num_packs
         trained = [parameter for parameter in group if parameter.requires_grad]
-        keeps_sparse = not self.sparse_as_dense and (self._has_buckets or len(trained) == 1)
+        keeps_sparse = not self.sparse_as_dense and (self._has_buckets or is_pack or len(trained) == 1)
         finishes: list[Callable[[], None]] = []
         dense = {}
         for parameter in trained:
@@ -208,9 +218,12 @@ class _GradientsOfAllRanks(_OfAllRanks):
         if not dense:
             return finishes
         name = f"gradient.{self._parameter_names[group[0]]}"
-        compressed, dtypes = zip(*map(self._compression.compress, dense.values()), strict=True)
+        gradients = [packed([*dense.values()])] if is_pack else dense.values()
+        compressed, dtypes = zip(*map(self._compression.compress, gradients), strict=True)
         factor = self.gradient_predivide_factor
         handle = grouped_allreduce_async_(compressed, None, name, self.op, 1 / factor, factor, self.process_set)
+        if is_pack:
+            return [*finishes, partial(_finish_pack, dense, handle)]
         return [*finishes, partial(_finish, self._compression, list(dense), handle, dtypes)]
 
     def synchronize(self) -> None:
@@ -220,9 +233,9 @@ class _GradientsOfAllRanks(_OfAllRanks):
         """
         if self.process_set.included():
             self._follow_parameters()
-            for number, group in enumerate(self._groups):
+            for number in range(len(self._groups)):
                 if number not in self._handles:
-                    self._handles[number] = self._start(group)
+                    self._handles[number] = self._start(number)
             for finish in chain(*self._handles.values()):
                 finish()
             self._handles.clear()
@@ -310,9 +323,19 @@ def _finish(compression: type[Compressor], group: Tensors, handle: Handle, dtype
         parameter.grad = whole.to_sparse() if is_sparse and not whole.is_sparse else whole
 
 
-def _call(method: weakref.WeakMethod[Callable[[torch.Tensor], None]], parameter: torch.Tensor) -> None:
-    if found := method():
-        found(parameter)
+def _finish_pack(dense: dict[torch.Tensor, torch.Tensor], handle: Handle) -> None:
+    """The same for a pack. `dense` has the gradient of each parameter, or a dense copy of a sparse one."""
+    (pack,) = synchronize(handle)
+    unpack(pack, [*dense.values()])
+    for parameter, whole in dense.items():
+        if parameter.grad is not whole:
+            is_sparse = parameter.grad is not None and parameter.grad.is_sparse
+            parameter.grad = whole.to_sparse() if is_sparse else whole
+
+
+def _on_gradient(optimizer: weakref.ref[_GradientsOfAllRanks], parameter: torch.Tensor) -> None:
+    if (found := optimizer()) is not None:
+        found._count_pass(parameter)
 
 
 def _names(

@@ -432,6 +432,35 @@ def test_groups_that_ranks_list_in_another_order() -> None:
     torch.testing.assert_close(changes[1:], [torch.full((3, 3), 2.0), torch.full((3, 3), 3.0)])
 
 
+def test_small_gradients_of_any_layout_beside_a_large_one() -> None:
+    """The small ones travel together. One is sparse, one is transposed, and one is missing on most ranks."""
+    embedding = torch.nn.Embedding(3, 2, sparse=True)
+    shapes = {"large": (200, 200), "transposed": (2, 3), "rare": (2,), "scalar": ()}
+    weights = {name: torch.nn.Parameter(torch.zeros(shape).t()) for name, shape in shapes.items()}
+    named = [*weights.items(), ("embedding", embedding.weight)]
+    optimizer = torch.optim.SGD([weight for _, weight in named], lr=1.0)
+    optimizer = hvd.DistributedOptimizer(optimizer, named, op=hvd.Sum)
+    factors = {name: torch.arange(1.0, weight.numel() + 1).view(weight.shape) for name, weight in weights.items()}
+    used = [name for name in weights if name != "rare" or hvd.rank() == 0]
+    (sum((factors[name] * weights[name]).sum() for name in used) + embedding(torch.tensor([1])).sum()).backward()
+    optimizer.synchronize()
+    for name, weight in weights.items():
+        assert torch.equal(weight.grad, factors[name] * (1 if name == "rare" else hvd.size()))
+        assert weight.grad.stride() == weight.stride()
+    assert embedding.weight.grad.is_sparse
+    assert embedding.weight.grad.to_dense()[:, 0].tolist() == [0, hvd.size(), 0]
+
+
+@pytest.mark.mpi(min_size=2)
+def test_small_parameters_with_other_shapes_are_refused() -> None:
+    """Even if they have the same number of weights together."""
+    weights = [torch.nn.Parameter(torch.zeros(length)) for length in ((2, 3) if hvd.rank() else (3, 2))]
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(weights, lr=1.0))
+    sum(weight.sum() for weight in weights).backward()
+    with pytest.raises(hvd.HorovodInternalError, match="names and shapes of small parameters"):
+        optimizer.step()
+
+
 def test_a_step_after_fewer_passes() -> None:
     """Reduces what there is; nobody may drop the gradients of the first passes."""
     model, serial = layers(), layers()
@@ -465,8 +494,9 @@ def test_an_optimizer_that_is_replaced_after_a_backward_pass() -> None:
         hvd.barrier()
 
 
-def test_gradients_travel_while_backward_goes_on() -> None:
+def test_large_gradients_travel_while_backward_goes_on() -> None:
     model = layers()
+    model[2] = torch.nn.Linear(model[2].in_features, 10_000, dtype=torch.float64)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model.named_parameters())
     last = model[2].bias
     means = [torch.autograd.grad(loss_of(model, rank, 0), last)[0] for rank in range(hvd.size())]
