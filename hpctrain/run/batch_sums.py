@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from math import inf, nan
 from typing import Any
 
@@ -35,11 +35,11 @@ def as_numbers(values: Any) -> Any | None:
     """Return a CuPy array as it is, and other values as a NumPy array; None if they are no array of numbers."""
     if package_of(values) == "cupy":
         return values
-    with suppress(TypeError, ValueError):
+    try:
         array = np.asarray(values)
-        if array.dtype.kind in "biufc":
-            return array
-    return None
+    except (TypeError, ValueError):
+        return None
+    return array if array.dtype.kind in "biufc" else None
 
 
 def without_masked(values: Any, weights: Any = None) -> tuple[Any, Any]:
@@ -58,23 +58,30 @@ def array_mean(world: Group, values: Any, weights: Any, *, is_filler: bool) -> t
     values = _as_real_numbers("mean", values)
     if weights is None and not values.ndim:
         raise ModelError(SINGLE_NUMBER)
-    xp = namespace_of(values)
+    if weights is not None:
+        weights = _as_real_numbers("mean", weights)
     dtype = np.float32 if values.dtype in (np.float16, np.float32) else np.float64
+    if not isinstance(values, np.ndarray):
+        with values.device:  # CuPy computes on the current GPU, and not on that of its arrays
+            return _mean_on_gpu(world, values, weights, dtype, is_filler=is_filler)
 
-    with _on_device_of(values):
-        weight = float(values.size)
-        if weights is not None:
-            weights = _as_real_numbers("mean", weights)
-            weight = _sum_of_weights(on_host(weights) if xp is np else weights)
-        sums = xp.zeros(2, np.float64)
-        if not is_filler:
-            sums[0] = values.sum(dtype=np.float64)
-            sums[1] = weight
-        total, divisor = world.all_reduce(sums, Op.SUM, STABLE)
-        if xp is np:  # `where` would make arrays of these scalars, which is slow
-            return dtype(total / (divisor or inf)), divisor or inf
-        divisor = xp.where(divisor == 0, inf, divisor)  # the mean is then 0
-        return (total / divisor).astype(dtype), divisor
+    weight = values.size if weights is None else _sum_of_weights(on_host(weights))
+    sums = np.array([0.0, 0.0] if is_filler else [np.add.reduce(values, None, np.float64), weight])
+    total, divisor = world.all_reduce(sums, Op.SUM, STABLE).tolist()
+    return dtype(total / (divisor or inf)), divisor or inf
+
+
+def _mean_on_gpu(world: Group, values: Any, weights: Any, dtype: type, *, is_filler: bool) -> tuple[Any, Any]:
+    """The host does not wait."""
+    xp = namespace_of(values)
+    weight = float(values.size) if weights is None else _sum_of_weights(weights)
+    sums = xp.zeros(2, np.float64)
+    if not is_filler:
+        sums[0] = values.sum(dtype=np.float64)
+        sums[1] = weight
+    total, divisor = world.all_reduce(sums, Op.SUM, STABLE)
+    divisor = xp.where(divisor == 0, inf, divisor)  # the mean is then 0
+    return (total / divisor).astype(dtype), divisor
 
 
 def _sum_of_weights(weights: Any) -> Any:

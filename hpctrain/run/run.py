@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from hpctrain.run.script_run import ScriptRun
 
 _RECORDED = ("step", "epoch")  # in every line anyway
+_TEXTS = str, bytes
 _RESERVED = ("seconds", "samples_per_second", "bytes_sent")
 
 
@@ -427,7 +428,8 @@ class Run(RunLifecycle):
             return
         named = {f"test_{name}" if name in ("loss", "accuracy") else name: number for name, number in numbers.items()}
         if self._loop:
-            self.reports.begin(self._loop.info())
+            if self.info is None:
+                self.reports.begin(self._loop.info())
             self._loop.note_results(named)
             self._loop.checks.on_logged(numbers)
         epoch = self._loop.position.epoch if self._loop else self.epoch_of_step(self.num_steps)
@@ -475,7 +477,7 @@ def _as_scalars(caller: str, values: Mapping[str, Any]) -> dict[str, Any]:
         if name in _RESERVED:
             raise ModelError(f"{caller} got {name}=..., which the run measures itself: use another name")
         try:
-            if isinstance(value, str | bytes):
+            if isinstance(value, _TEXTS):
                 raise TypeError
             numbers[name] = as_scalar(value)
         except (TypeError, ValueError, RuntimeError):

@@ -17,6 +17,7 @@ from hpctrain.run.arrival import LoopArrival
 from hpctrain.run.draws.branches import GeneratorBranch, GeneratorBranches, seed_replica
 from hpctrain.run.draws.optimizer_noise import OptimizerNoise
 from hpctrain.run.draws.seeding import OF_TORCH, RunSeeding, derived_seed, state_checksum, torch_seed
+from hpctrain.run.generator_states import NumpyState, is_same_state
 from hpctrain.run.replica_place import ReplicaPlace
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.tracked_loader import SavedGenerators
@@ -37,6 +38,7 @@ class ScriptDraws:
         self.seeding = RunSeeding(run.seed)
         self._branches = GeneratorBranches(run.world)
         self._optimizer_noise = OptimizerNoise(run, self._branches.opened)
+        self._numpy_state = NumpyState()
         self._at_start = _checksums()
         self._common_seed: int | None = None  # torch's, if all ranks had the same when they last compared
         self._keeps_common_seed = False  # true in a stored run whose replicas have drawn the same numbers
@@ -106,8 +108,11 @@ class ScriptDraws:
         if is_repeated:
             self._set_states_after(name)
         else:
-            self._last_loop = name, {key: generator.get() for key, generator in global_generators().items()}
+            self._last_loop = name, self._states()
             self._set_up_step = self._run.num_steps
+
+    def _states(self) -> dict[str, Any]:
+        return {name: generator.get() for name, generator in self._numpy_state.generators().items()}
 
     def _set_states_after(self, loop: str) -> None:
         """The code after a skipped loop must draw what it drew before, such as the split of the next fold."""
@@ -127,8 +132,8 @@ class ScriptDraws:
         if self._last_loop is None or self._set_up_step != self._run.num_steps:
             return
         loop, states = self._last_loop
-        present = _checksums()
-        if drawn := {name: state for name, state in states.items() if state_checksum(state) != present[name]}:
+        present = self._states()
+        if drawn := {name: state for name, state in states.items() if not is_same_state(state, present[name])}:
             self._after_loops = dict([*self._after_loops.items(), (loop, drawn)][-_MOST_LOOPS:])
 
     def begin_batch(self, loader_pass: object) -> None:
@@ -161,7 +166,8 @@ class ScriptDraws:
             self._open(self.seeding.names)
 
     def _open(self, names: list[str]) -> None:
-        if not self._run.privacy:  # a private step has secret seeds for each rank
+        is_open = self._branches.opened.keys() >= {*names}
+        if not (is_open or self._run.privacy):  # a private step has secret seeds for each rank
             self._branches.open(names, self._place.replica)
 
     def _close(self, *, is_together: bool, with_loop: bool = False) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import traceback
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -10,11 +9,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
-from hpctrain.arrays.global_generators import global_generators, seed_generator
+from hpctrain.arrays.global_generators import seed_generator
 from hpctrain.data.order import Indices
 from hpctrain.errors import DataError, HpctrainError
+from hpctrain.run.generator_states import NumpyState, is_same_state
 from hpctrain.run.loading.stack_samples import stack_samples
 from hpctrain.torch_support.loaded import from_torch
 
@@ -134,8 +132,7 @@ class KeyedGenerators:
 
     def __init__(self, seed: int, *, uses_all: bool = False) -> None:
         self._seed = seed
-        self._generators = {name: one for name, one in global_generators().items() if name != "cuda"}
-        self._generators["numpy"] = replace(self._generators["numpy"], get=_NumpyState().get)
+        self._generators = {name: one for name, one in NumpyState().generators().items() if name != "cuda"}
         self.used: set[str] = {*self._generators} if uses_all else set()
 
     def seed(self, *key: int) -> None:
@@ -152,37 +149,9 @@ class KeyedGenerators:
             yield
         finally:
             for name, generator in self._generators.items():
-                if name in self.used or not _is_same(generator.get(), before[name]):
+                if name in self.used or not is_same_state(generator.get(), before[name]):
                     self.used.add(name)
                     generator.set(before[name])
-
-
-class _NumpyState:
-    """NumPy takes 45 microseconds to copy its global state: this asks it only if the generator's memory has changed."""
-
-    _NUM_BYTES = 4 * 625  # of MT19937: its key and its position
-
-    def __init__(self) -> None:
-        self._memory = b""
-        self._state: Any = None
-
-    def get(self) -> Any:
-        bits = np.random.mtrand.get_bit_generator()
-        is_known = type(bits) is np.random.MT19937
-        memory = ctypes.string_at(bits.ctypes.state_address, self._NUM_BYTES) if is_known else b""
-        if not memory or memory != self._memory or self._state[3]:  # a kept normal deviate is stored elsewhere
-            self._memory, self._state = memory, np.random.get_state()
-        return self._state
-
-
-def _is_same(state: Any, other: Any) -> bool:
-    if state is other:
-        return True
-    if isinstance(state, from_torch("Tensor")):
-        return bool(state.numpy().tobytes() == other.numpy().tobytes())  # faster than torch.equal
-    if isinstance(state[1], np.ndarray):
-        return bool(state[2:] == other[2:] and np.array_equal(state[1], other[1]))
-    return bool(state == other)
 
 
 class RequestedBatches:

@@ -33,6 +33,8 @@ from hpctrain.errors import HpctrainError
 from hpctrain.run.reporters.metric_lines import MetricLines
 from hpctrain.run.reporters.reporter import EvaluationRecord, RunInfo, StepRecord
 
+_ENCODER = json.JSONEncoder(allow_nan=False)
+
 
 class Metrics(MetricLines):
     """Writes a line for every `log_every`-th step, the last one, and each evaluation, and flushes the file each time.
@@ -98,7 +100,11 @@ class Metrics(MetricLines):
         assert self._file is not None, "on_start comes first"
         line = {name: value for name, value in line.items() if value is not None or name not in self._optional}
         try:
-            self._file.write(json.dumps(finite(line), allow_nan=False) + "\n")
+            text = _ENCODER.encode(line)
+        except ValueError:  # rare, and looking at each number takes longer than writing the line
+            text = _ENCODER.encode(finite(line))
+        try:
+            self._file.write(text + "\n")
         except OSError as error:
             raise self._failure(error) from error
 

@@ -139,8 +139,8 @@ def _loss_mean(steps: Sequence[tuple[float, int]]) -> float:
 def _finite_mean(steps: Sequence[tuple[float, int]]) -> float:
     """Of values and their samples. Steps of a script without a loader have none, and count alike."""
     finite = [(value, samples or 1) for value, samples in steps if math.isfinite(value)]
-    total = sum(samples for _, samples in finite)
-    return math.fsum(value * samples for value, samples in finite) / total if total else math.nan
+    total = sum([samples for _, samples in finite])
+    return math.fsum([value * samples for value, samples in finite]) / total if total else math.nan
 
 
 def mean_accuracy(records: Sequence[StepRecord]) -> float | None:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import hpctrain
+from hpctrain.run.service import Service, Services
 from hpctrain.services.stage import stage
 
 PLAIN_LOOP = """
@@ -74,6 +75,25 @@ def test_a_service_is_called_in_order_and_adds_its_entries(tmp_path: Path) -> No
     assert names[names.index("warm_up_seconds") + 1] == "traced_seconds"
     (state,) = (tmp_path / "run" / "checkpoints").glob("step-*/state.json")
     assert json.loads(state.read_text())["traced"] == 1
+
+
+def test_a_step_calls_only_the_hooks_that_have_work() -> None:
+    class Counting(Service):
+        def after_step(self, ended: object, snapshots: object) -> None:
+            pass
+
+    services, first, second = Services(), Counting(), Counting()
+    services.append(Service())
+    services.append(second)
+    services.insert(0, first)
+    assert (services.on_batch, services.after_step) == ((), (first.after_step, second.after_step))
+    services.pause_through(first.after_step, 7)
+    services.pause_through(second.after_step, 5)
+    assert (services.after_step, services.wake_step) == ((), 5)
+    services.wake()
+    assert (services.after_step, services.wake_step) == ((second.after_step,), 7)
+    services.wake()
+    assert services.after_step == (first.after_step, second.after_step)
 
 
 @pytest.mark.outside_core
