@@ -21,6 +21,7 @@ from hpctrain.adopt.rendezvous import torchrun_variables
 from hpctrain.adopt.trainer_gate import LIBRARIES, TrainerGate
 from hpctrain.base.notes import stored_notes, warning_ids
 from hpctrain.errors import ModelError, SettingsError
+from hpctrain.run.votes import Votes
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.sweep.comparison import Comparison
 from hpctrain.sweep.edited_inputs import edited_inputs
@@ -69,7 +70,7 @@ def start_job(world, folder, program, way, steps):
     settings += [f"training.batch_size={program.BATCH_SIZE}", "training.epochs=3", "training.on_nan=skip"]
     settings.append("model.sync_batch_norm=false")
     settings.append("data.changed=accept")
-    with patch("hpctrain.train.stops.JobStops.after_step", lambda stops, *_, **__: stops._run.num_steps == steps):
+    with patch("hpctrain.train.stops.JobStops.votes", lambda stops: Votes(stop=stops._run.num_steps + 1 == steps)):
         return train(world, folder / "run", *settings)
 
 
