@@ -257,6 +257,12 @@ def _device(job: Job) -> Iterator[Problem]:
     if wanted == "cpu" and engine == "cupy":
         text = 'run.device is "cpu", but model.engine "cupy" computes on a GPU: use engine "numpy" or "torch"'
         yield Problem(("run.device", "model.engine"), text)
+    if job.training.cuda_graph is True:
+        yield Problem(
+            ("training.cuda_graph",),
+            "training.cuda_graph is true, but this release cannot replay steps, because no real GPU has confirmed "
+            'their capture: use "auto" or false',
+        )
 
 
 def _resume(job: Job) -> Iterator[Problem]:

@@ -39,6 +39,7 @@ class StepNorm:
         known: the value of `for_host`, which the next step uses instead of computing it again.
         measured: the result of `measure`, as long as the gradients are the same.
         stays_on_device: whether norms do.
+        loss_scale_on_device: a 0-D array to use in place of the loss scale; whoever sets it keeps its value right.
     """
 
     def __init__(
@@ -51,6 +52,8 @@ class StepNorm:
         self.measured: LocalNorms | None = None
         self.stays_on_device = stays_on_device(plan)
         self._reduced_gradients = unless_idle(plan.gradient_sync.reduced_gradients)
+        self.loss_scale_on_device: Number | None = None
+        self._known_on_device: Number = None  # the array from which `known` was read
         self._last: Number = math.nan
         self._num_changes: int | None = None  # of the gradients of the last step, if its norm is not computed yet
         self._shown_factor: Number | None = None  # the clipping that 16-bit gradient buffers still lack
@@ -84,7 +87,8 @@ class StepNorm:
     def for_host(self, means: Sequence[Any]) -> Number:
         """The norm of the next step. The caller reads it with its other results, and sets `known`. All ranks."""
         with on_device(self._plan):
-            return self._unscaled(self._plan.gradient_sync.reduced_gradients(means))
+            self._known_on_device = self._unscaled(self._plan.gradient_sync.reduced_gradients(means))
+        return self._known_on_device
 
     def rescale(self, means: Sequence[Any], optimizer: Any, *, is_first: bool, serves_loop: bool) -> bool:
         """Divide by the loss scale, and clip. Returns whether the gradients can be used for a step. All ranks.
@@ -100,13 +104,14 @@ class StepNorm:
 
         # Clip what the optimizer gets, and what else the loop can read.
         gradients = plan.gradient_sync.reduced_gradients(means)
-        norm, self.known = self.known, None
         with on_device(plan):
-            if norm is None:
-                norm = self._unscaled(gradients) / self._scale_left_to(optimizer)
-            self.measured = None
-            factor = clipping_factor(norm, self._clip_norm)
-            multiply(gradients, factor / precision.loss_scale)
+            if self.known is None:
+                norm = norm_for_factor = self._unscaled(gradients) / self._scale_left_to(optimizer)
+            else:  # the device still computes the factor, so that logged steps have the same kernels as others
+                norm, norm_for_factor = self.known, self._known_on_device
+            self.known = self.measured = None
+            factor = clipping_factor(norm_for_factor, self._clip_norm)
+            multiply(gradients, factor / self._loss_scale)
             if self._read_gradients and isinstance(gradients, WideGradients):
                 self._shown_factor = factor
             elif self._read_gradients:
@@ -173,7 +178,11 @@ class StepNorm:
         local = self.measured
         if local is None:
             local = local_norms(self._plan, self._counted(gradients))
-        return gradient_norm(self._plan, local) / self._plan.precision.loss_scale
+        return gradient_norm(self._plan, local) / self._loss_scale
+
+    @property
+    def _loss_scale(self) -> Number:
+        return self._plan.precision.loss_scale if self.loss_scale_on_device is None else self.loss_scale_on_device
 
     def _counted(self, gradients: Sequence[Any]) -> Sequence[Any]:
         if isinstance(gradients, WideGradients):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -11,6 +12,7 @@ from hpctrain.checkpoint.frozen_base import keep_copy
 from hpctrain.checkpoint.manifest import FROZEN_BASE
 from hpctrain.data.fingerprint import notes_on_comparison
 from hpctrain.errors import ModelError
+from hpctrain.job.cuda_graph import describe_replay
 from hpctrain.job.record import record_content
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.job.settings import Job
@@ -136,6 +138,8 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies | None, task: Task 
     )
     staging_notes = staged.notes if staged else ()
     info = run_info(trainer, (*staging_notes, *trainer.notes, *of_data, *notes))
+    if trainer.engine.device != "cpu":
+        info = replace(info, cuda_graph=describe_replay(job, trainer.plan.is_plain, trainer.plan.num_passes))
     run.reports.begin(info)
     for service in run.services:
         service.before_steps()

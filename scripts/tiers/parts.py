@@ -92,7 +92,8 @@ def story_parts() -> Parts:
 
 def older_torch_parts() -> Parts:
     """`make test-older-torch`: replicas, shards and stages on emulated GPUs, which need a CPU build of torch."""
-    files = _paths(f"parallel/device/test_device_{name}.py" for name in ("replicas", "shards", "axes", "jobs"))
+    names = "replicas", "shards", "axes", "jobs", "replayable"
+    files = _paths(f"parallel/device/test_device_{name}.py" for name in names)
     story = f"{SYSTEM} -n 0 --no-skips {_system_paths(FEATURES['gpu'].stories[:1])}"
     return {
         "older-emulated": [replace(_emulated(f"{files} --share=quick"), most_launches=3)],

@@ -172,6 +172,13 @@ class Training(Section):
         privacy=SAFE,
         used_with={"model.engine": ("torch", "cupy")},
     )
+    cuda_graph: Annotated[bool | Literal["auto"], Words('true, false or "auto"')] = setting(
+        "auto",
+        description="on GPUs: replay each step from a CUDA graph; no real GPU has confirmed that yet, so auto replays "
+        "nothing, and true is refused",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+    )
     dropout_masks: Literal["auto", "by_sample"] = setting(
         "auto",
         description="by_sample: the same on every mesh and device; auto: on GPUs, torch's faster masks, which depend "

@@ -140,6 +140,7 @@ def header(info: RunInfo) -> Rows:
     yield "MPI", f"none: {info.library} of torch" if info.library.startswith(GLOO) else info.library
     yield "device", info.device
     yield "products", info.products
+    yield "CUDA graph", info.cuda_graph
     if info.mesh:
         yield "mesh", info.mesh
     if info.schedule:

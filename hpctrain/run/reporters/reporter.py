@@ -55,6 +55,7 @@ class RunInfo:
     batch_norm: str = ""  # which samples it uses, on several replicas
     gradients: str = ""  # e.g. "through shared memory"
     products: str = ""  # the library that multiplies matrices, e.g. "MKL"
+    cuda_graph: str = ""  # of a job on a GPU: whether its steps are replayed, and why not
 
 
 @dataclass(frozen=True)

@@ -22,8 +22,10 @@ from hpctrain.job.describe import nearest
 from hpctrain.job.settings import Optimizer, Training
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.models.outputs import AfterOutputCheck
+from hpctrain.nn.loss import Loss
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer, set_lr_factors
 from hpctrain.parallel.precision import Precision
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.device import use_torch_device
 from hpctrain.run.gpu import use_gpu
 from hpctrain.train.engines.build_loss import build_loss, choose_loss
@@ -80,6 +82,13 @@ class EngineBuilder:
         name = choose_loss(self.loss, self.training, self.samples)
         return (self._torch if self.library == "torch" else self._nn)(stage, optimizer, name)
 
+    def replayable_engine(self, stage: Stage, synchronizer: Synchronizer, seed: int) -> TimedEngine:
+        """For a whole torch model on a GPU; see `why_not_replayable`."""
+        from hpctrain.train.engines.torch_replayable_engine import ReplayableEngine
+
+        loss = self._torch_loss(stage, choose_loss(self.loss, self.training, self.samples))
+        return ReplayableEngine(stage.model, synchronizer, loss=loss, inputs=self._torch_input_dtype(), seed=seed)
+
     def engine_alone(self, build: Build) -> TimedEngine:
         """For blocks that this rank times without the others."""
         use_gpu(self.library, self.device, self.world)
@@ -89,27 +98,32 @@ class EngineBuilder:
         return self.engine_of(stage, self.optimizer_of(stage))
 
     def _torch(self, stage: Stage, optimizer: Any, loss_name: str) -> TimedEngine:
-        import torch
-
-        from hpctrain.nn.torch_loss import LOSSES
         from hpctrain.train.engines.torch_engine import TorchEngine
+
+        return TorchEngine(
+            stage.model,
+            optimizer,
+            loss=self._torch_loss(stage, loss_name),
+            inputs=self._torch_input_dtype(),
+            chunks=stage.chunks,
+            domain=stage.domain,
+            has_split_classes=bool(stage.classes),
+        )
+
+    def _torch_loss(self, stage: Stage, name: str) -> Loss:
+        from hpctrain.nn.torch_loss import LOSSES
 
         split_loss = None
         if stage.classes:
             from hpctrain.model_parallel.tensor.torch_split_classes import split_cross_entropy
 
             split_loss = split_cross_entropy
-        loss = build_loss(loss_name, self.training, LOSSES, split_loss, stage.classes, self.samples.targets.mask)
-        inputs = getattr(torch, Precision(self.training.precision).sixteen_bits or "float32")
-        return TorchEngine(
-            stage.model,
-            optimizer,
-            loss=loss,
-            inputs=inputs,
-            chunks=stage.chunks,
-            domain=stage.domain,
-            has_split_classes=bool(stage.classes),
-        )
+        return build_loss(name, self.training, LOSSES, split_loss, stage.classes, self.samples.targets.mask)
+
+    def _torch_input_dtype(self) -> Any:
+        import torch
+
+        return getattr(torch, Precision(self.training.precision).sixteen_bits or "float32")
 
     def _nn(self, stage: Stage, optimizer: Any, loss_name: str) -> TimedEngine:
         from hpctrain.nn.loss import LOSSES, split_cross_entropy

@@ -51,6 +51,22 @@ def choose_loss(wanted: str, settings: Training, data: Dataset) -> str:
     return name
 
 
+class _LossWeights:
+    """The weights of classes or labels. They are copied to a device once, and not in each step."""
+
+    def __init__(self, weights: Sequence[float]) -> None:
+        self.values = np.array(weights, np.float64)
+        self._copies: dict[tuple[Any, ...], Any] = {}
+
+    def like(self, array: Any, length: int) -> Any:
+        """With the library, dtype and device of `array`. A model may have further outputs, whose weight is 1."""
+        key = type(array), array.dtype, str(getattr(array, "device", "")), length
+        if key not in self._copies:
+            padded = np.pad(self.values, (0, length - len(self.values)), constant_values=1.0)
+            self._copies[key] = array_like(array, padded)
+        return self._copies[key]
+
+
 class ClassWeights:
     """Makes a cross-entropy torch's weighted mean: its sum over the global batch, divided by that of the weights."""
 
@@ -58,22 +74,21 @@ class ClassWeights:
 
     def __init__(self, weights: Sequence[float], function: Callable[..., Sequence[Any]], classes: int | None) -> None:
         """`classes`: the number of all, if the logits are only those of some."""
-        self._weights, self._function, self._classes = np.array(weights, np.float64), function, classes
-        self.scale = 1.0
+        self._weights, self._function, self._classes = _LossWeights(weights), function, classes
+        self.scale: Any = 1.0  # `ReplayableEngine` replaces it by a tensor
 
     def begin_step(self, targets: np.ndarray, group: Group | None) -> None:
         """The step divides by the samples, so scale by their mean weight in the batch of the ranks of `group`."""
-        counts = np.bincount(targets.reshape(-1), minlength=len(self._weights))
+        counts = np.bincount(targets.reshape(-1), minlength=len(self._weights.values))
         if group is not None:  # whole numbers, so any mesh gets the same bits; ranks of a replica count alike
             group.all_reduce(counts, Op.SUM)
-        mean = float((counts / max(int(counts.sum()), 1) * self._weights).sum())
+        mean = float((counts / max(int(counts.sum()), 1) * self._weights.values).sum())
         self.scale = 1 / mean if mean else 0.0
 
     def __call__(self, *arguments: Any) -> Sequence[Any]:
         """The function of the `Loss`."""
         *_, logits, targets = arguments
-        num_spare = (self._classes or logits.shape[-1]) - len(self._weights)  # a model may have further outputs
-        weights = array_like(logits, np.pad(self._weights, (0, num_spare), constant_values=1.0))
+        weights = self._weights.like(logits, self._classes or logits.shape[-1])
         loss, *gradient, num_right = self._function(*arguments, weights=weights)
         weight = weights[targets].sum() / prod(targets.shape[1:])
         scaled = [value * self.scale for value in (loss, *gradient)]
@@ -88,8 +103,8 @@ def reported(means: dict[str, float]) -> dict[str, float]:
     return means
 
 
-def _with_label_weights(function: Callable[..., Sequence[Any]], weights: Sequence[float], *arguments: Any) -> Any:
-    return function(*arguments, weights=array_like(arguments[-1], np.array(weights)))
+def _with_label_weights(function: Callable[..., Sequence[Any]], weights: _LossWeights, *arguments: Any) -> Any:
+    return function(*arguments, weights=weights.like(arguments[-1], len(weights.values)))
 
 
 def _with_mask(function: Callable[..., Sequence[Any]], exact: float, scale: float, *arguments: Any) -> Sequence[Any]:
@@ -143,7 +158,7 @@ def build_loss(
         weighted = ClassWeights(settings.class_weights, loss.function, classes.number if classes else None)
         return Loss(weighted, weighted.METRICS, weighted)
     if settings.class_weights:
-        loss = replace(loss, function=partial(_with_label_weights, loss.function, settings.class_weights))
+        loss = replace(loss, function=partial(_with_label_weights, loss.function, _LossWeights(settings.class_weights)))
     if mask is not None:
         exact = _CERTAINLY_ZERO if name == "binary_cross_entropy" else 0.0
         loss = replace(loss, function=partial(_with_mask, loss.function, exact, len(mask) / int((~mask).sum())))

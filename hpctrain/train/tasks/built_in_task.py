@@ -29,6 +29,7 @@ from hpctrain.data.prepared_samples import left_to_device
 from hpctrain.data.saved_preparation import SavedPreparation, misfit_error
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import EnvironmentProblem, MemoryShortage, SettingsError
+from hpctrain.job.cuda_graph import why_not_replayable
 from hpctrain.job.settings import Data, Job, Parallel
 from hpctrain.launch.cores import cores_of_node, usable_cores
 from hpctrain.launch.environment import slurm_memory_bytes
@@ -172,7 +173,10 @@ class BuiltInTask:
 
             is_sharded = job.parallel.shard == "parameters"
             ranks.each(lambda: compile_in_place([*stage.chunks.values()], is_sharded=is_sharded))
-        engine = ranks.each(lambda: builder.engine_of(stage, *synchronizer.optimizers))
+        if not why_not_replayable(job, plan.is_plain, plan.num_passes) and run.device.type == "cuda":
+            engine = ranks.each(lambda: builder.replayable_engine(stage, synchronizer, job.run.seed))
+        else:
+            engine = ranks.each(lambda: builder.engine_of(stage, *synchronizer.optimizers))
         ranks.each(lambda: engine.prepare_backward(1 if run.privacy else plan.num_passes, plan.splits_backward))
 
         state = cut.chunks.state() if cut.chunks else {}

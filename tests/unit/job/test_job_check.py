@@ -113,6 +113,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
             'model.engine "numpy" computes on the CPU: use engine "cupy" or "torch"',
         ),
         ("run.device=cpu model.engine=cupy", 'model.engine "cupy" computes on a GPU: use engine "numpy" or "torch"'),
+        ("training.cuda_graph=true", "this release cannot replay steps, because no real GPU has confirmed"),
         ("run.resume=atuo", 'must be "no", "auto" or the path of a checkpoint (did you mean "auto"?)'),
         ("run.stage_keep=true", "run.stage_keep only works with run.stage=node, but run.stage is none"),
         ("run.stage_dir=/scratch", "run.stage_dir only works with run.stage=node, but run.stage is none"),
