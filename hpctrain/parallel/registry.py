@@ -56,7 +56,7 @@ class _Held:
         return OrderedDict, ()  # torch.load accepts only a few classes
 
 
-class _Changes:
+class _RegistryChanges:
     """Counts how often a model has come or gone, for those who keep the result of `distributed_models`."""
 
     count = 0
@@ -65,7 +65,7 @@ class _Changes:
         self.count += 1
 
 
-REGISTRY_CHANGES = _Changes()
+REGISTRY_CHANGES = _RegistryChanges()
 _MODELS: WeakKeyDictionary[Any, DistributedModel] = WeakKeyDictionary()
 _CUT: WeakSet[Any] = WeakSet()  # models of which this process has trained a stage alone
 _OTHERS: WeakSet[Any] = WeakSet()  # optimizers of parameters that are in no distributed model

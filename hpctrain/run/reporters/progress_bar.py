@@ -13,10 +13,11 @@ from hpctrain.base.printable import encodable, one_line
 from hpctrain.run.reporters import rates
 from hpctrain.run.reporters.console import Console
 from hpctrain.run.reporters.reporter import EndedStep, RunInfo, StepRecord
-from hpctrain.run.reporters.step_feed import REFRESH_SECONDS
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
+
+_REFRESH_SECONDS = 0.2
 
 
 class ProgressBar(Console):
@@ -58,7 +59,7 @@ class ProgressBar(Console):
         """Update the bar."""
         super().on_step(record)
         self._window.add(record)
-        if time.perf_counter() - self._drawn >= REFRESH_SECONDS:
+        if time.perf_counter() - self._drawn >= _REFRESH_SECONDS:
             with suppress(OSError):
                 self._live.update(self._picture(record), refresh=True)
             self._drawn = time.perf_counter()

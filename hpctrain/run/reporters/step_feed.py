@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from hpctrain.run.reporters.reporter import EndedStep, Reporter
 
-REFRESH_SECONDS = 0.2
+REFRESH_SECONDS = 0.1
 """After this time reporters get a step even if it is not logged: for the progress bar, and for signs of life."""
 
 
