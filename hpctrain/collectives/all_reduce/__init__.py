@@ -79,8 +79,6 @@ def prepare(name: str, nodes: Nodes, num_bytes: int, dtype: np.dtype[Any], op: O
 
     It raises CommunicationError on all ranks if they differ in any of these, or call another collective.
     """
-    if nodes.comm.size == 1:
-        return PreparedAllReduce(_keep)
     found, on_one_node = None, nodes.topology.num_nodes == 1
     if name == "native":
         found = prepared_native(nodes, num_bytes, dtype, op)
@@ -97,10 +95,6 @@ def prepare(name: str, nodes: Nodes, num_bytes: int, dtype: np.dtype[Any], op: O
         algorithm(nodes, buffer, op)
 
     return PreparedAllReduce(reduce)
-
-
-def _keep(buffer: Buffer) -> None:
-    """The result of any reduction over one rank."""
 
 
 def choose(algorithm: str, num_bytes: int, nodes: Nodes, thresholds: Thresholds) -> str:

@@ -158,9 +158,13 @@ class AllReducer:
         prepared = self._prepared.get(kind)
         if prepared is None:
             op.check(buffer.dtype)
-            thresholds = self._thresholds.get(algorithm, self._thresholds["auto"])
-            name = choose(algorithm, buffer.nbytes, self._nodes, thresholds)
-            prepared = self._prepared[kind] = prepare(name, self._nodes, buffer.nbytes, buffer.dtype, op)
+            if algorithm in AUTOMATIC and self._nodes.comm.size == 1:
+                prepared = PreparedAllReduce(_keep)
+            else:
+                thresholds = self._thresholds.get(algorithm, self._thresholds["auto"])
+                name = choose(algorithm, buffer.nbytes, self._nodes, thresholds)
+                prepared = prepare(name, self._nodes, buffer.nbytes, buffer.dtype, op)
+            self._prepared[kind] = prepared
         self._calls.traffic.bytes_sent += prepared.num_sent
         prepared.reduce(buffer)
         return prepared
@@ -259,3 +263,7 @@ def _check_apart(source: SharedLocation, result: SharedLocation, num_bytes: int)
             "all_reduce of a shared array with out= that overlaps it: pass the array itself, or an array in "
             "other memory"
         )
+
+
+def _keep(buffer: Buffer) -> None:
+    """The result of any reduction over one rank."""
