@@ -52,7 +52,8 @@ class NnChunks:
         `domain`: the part of each batch that the model takes and returns.
         """
         self.model = model
-        self._xp, self._loss, self._domain, self._share = xp, loss, domain, domain.share
+        self._xp, self._loss = xp, loss
+        self._domain, self._share, self._has_part = domain, domain.share, domain != WHOLE
         self._chunks = chunks or {0: model}
         self._experts = [module for module in model.modules() if isinstance(module, Experts)]
         self._dropouts = [module for module in model.modules() if isinstance(module, Dropout)]
@@ -60,7 +61,7 @@ class NnChunks:
 
     def forward(self, batch: Batch, chunk: int = 0, inputs: Any = None) -> NnPass:
         """Dropout and noise are keyed by sample."""
-        ids = batch.ids[self._domain.samples(len(batch))] if self._domain.size > 1 else batch.ids
+        ids = batch.ids[self._domain.samples(len(batch))] if self._has_part else batch.ids
         for dropout in self._dropouts:
             dropout.key(batch.epoch, ids)
         if inputs is None:
@@ -82,7 +83,7 @@ class NnChunks:
         targets = forward_pass.batch.targets
         if self._loss.check_targets:
             self._loss.check_targets(targets)
-        if self._domain.size > 1:
+        if self._has_part:
             targets = map_arrays(targets, itemgetter(self._domain.samples(len(forward_pass.batch))))
         targets = map_arrays(targets, self._xp.asarray)
         loss, forward_pass.loss_gradient, *others = self._loss.function(self._xp, forward_pass.outputs, targets)

@@ -122,7 +122,7 @@ class TorchChunks:
         self._weight_gradients: WeightGradients | None = None if stage is None else stage.weight_gradients
         self._num_sums = len(loss.metrics)
         self._chunks = chunks
-        self._domain, self._share = domain, domain.share
+        self._domain, self._share, self._has_part = domain, domain.share, domain != WHOLE
         self._keyed_ids: torch.Tensor | None = None  # those of the pass for which the dropout layers have their keys
         self._torch_device = next(model.parameters()).device
         self._dropouts = [module for module in model.modules() if isinstance(module, KeyedDropout)]
@@ -145,7 +145,7 @@ class TorchChunks:
 
     def forward(self, batch: Batch, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
         """Dropout and noise are keyed by sample."""
-        ids = torch.from_numpy(batch.ids[self._domain.keyed(len(batch))] if self._domain.size > 1 else batch.ids)
+        ids = torch.from_numpy(batch.ids[self._domain.keyed(len(batch))] if self._has_part else batch.ids)
         self._key_dropout(batch, ids)
         self._keyed_ids = ids
         compute = self._chunks[chunk]
@@ -160,7 +160,7 @@ class TorchChunks:
         """Returns tensors: on a GPU, backward starts without waiting for them."""
         batch, outputs = forward_pass.batch, forward_pass.result
         targets = batch.targets
-        if self._domain.size > 1:
+        if self._has_part:
             own = self._domain.samples(len(batch))
             if own.start == own.stop:  # other ranks have the samples, and wait for this one in the backward pass
                 forward_pass.result = sum(output.sum() for output in tensors_in(outputs))

@@ -323,7 +323,7 @@ class TaskEngine(LoopChunks, EngineDefaults):
         """On the domain axis, each rank has the outputs of some of the samples."""
         batch, outputs = cast(CollatedBatch, forward_pass.batch), forward_pass.result
         data, num_samples = batch.collated, len(batch.ids)
-        if self._domain.size > 1:
+        if self._has_part:
             own = self._domain.samples(num_samples)
             if own.start == own.stop:  # other ranks wait for this one in the backward pass
                 with plain():
