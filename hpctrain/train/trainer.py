@@ -325,7 +325,7 @@ class Trainer:
         """Choose the parts that have work in each step. Call it again when the plan has changed."""
         run, plan = self.run, self.plan
         self._job_step = JobStep(self.engine, self.synchronizer, self.timer, partial(getattr, run, "wants_end"))
-        self._together = plan.execution_mode.together
+        self._together, self._last_step = plan.execution_mode.together, self.total_steps
         # All stages of a pipeline compute the same samples, and so do ranks that divide layers or images.
         self._counts_samples = not any(plan.axes[axis].rank for axis in ("pipeline", "tensor", "domain"))
 
@@ -356,7 +356,7 @@ class Trainer:
                 if run.num_steps % per_epoch == 0:
                     self._step_end.epoch_sums = {}
                 # A rank that does not step together with the others goes on without samples until they meet.
-                if self._run_step(batch.placeholder(0) if isinstance(batch, UnreadBatch) else batch, total_steps):
+                if self._run_step(batch.placeholder(0) if isinstance(batch, UnreadBatch) else batch):
                     return True
                 if self.balance and self.balance.is_due:
                     break
@@ -368,11 +368,11 @@ class Trainer:
                         return True
         return False
 
-    def _run_step(self, batch: Batch, total_steps: int) -> bool:
+    def _run_step(self, batch: Batch) -> bool:
         """Returns whether ranks agreed to stop after it."""
         run, step_end, number = self.run, self._step_end, self.run.num_steps + 1
-        rate = self.learning_rate(number - 1, total_steps) * self.monitor.plateaus.factor
-        is_last = number == total_steps
+        rate = self.learning_rate(number - 1, self._last_step) * self.monitor.plateaus.factor
+        is_last = number == self._last_step
         is_logged = self.synchronizer.norm.is_wanted = number % run.settings.run.log_every == 0 or is_last
 
         # Compute the batch and update the weights. The votes travel with the loss.
