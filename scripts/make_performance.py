@@ -10,6 +10,7 @@ from statistics import median, mode
 
 from benchmarks.all_reduce import __main__ as all_reduce
 from benchmarks.campaign.parts import PARTS
+from benchmarks.fixed_cost import __main__ as fixed_cost_benchmark
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.page import SCALES, digits, markdown
 from benchmarks.harness.peers import MPIS, TRAINERS
@@ -103,6 +104,21 @@ NAMES = {
     **TRAINERS,
 }
 NAMES |= {f"{mpi} {form}": mpi for mpi in MPIS.values() for form in all_reduce.PEER_FORMS.values()}
+FIXED_COST_TITLES = {
+    "plain": "plain loop",
+    "job": "hpctrain: job",
+    "task": "hpctrain: task",
+    "run": "hpctrain: `Run`",
+    "distribute": "hpctrain: `distribute` alone",
+    "horovod_api": "hpctrain: Horovod's API",
+    "ddp_tuned": "DDP, indexing tensors",
+    "ddp": "DDP",
+    "accelerate": "Accelerate",
+    "lightning": "Lightning",
+    "numpy_plain": "plain loop on NumPy",
+    "numpy_job": "hpctrain: job on NumPy",
+    "numpy_loop": "hpctrain: `Run` on NumPy",
+}
 # Results, with their commits, whose peers lacked one of our optimisations. A new measurement ends the mark.
 WITH_WEAKER_PEER: dict[tuple[str, str], str] = {}
 
@@ -213,6 +229,20 @@ def rates() -> str:
     limit = median(kernels.gflops(row) for row in rows if row.contender == "product")
     shown = markdown([["model", "plain torch", "torch, tuned", "hpctrain", "NumPy engine"], *lines])
     return f"The median limit was {limit:.0f} GFLOP/s.\n\n{shown}\n\n{commands(result)}"
+
+
+def fixed_cost(step: str) -> str:
+    """A row for each interface, and a column for each model and number of ranks. A cell has the ratio to the bound."""
+    samples = (sample for sample in read_samples(KEPT / "fixed_cost/result.jsonl") if sample.case["step"] == step)
+    cells: dict[str, dict[str, str]] = {}
+    for row in summarise(samples, {"plain": fixed_cost_benchmark.BOUND_OF}, ()):
+        text = f"{digits(row.value.median * SCALES['ms'])} ms"
+        if row.ratios:
+            text += f" ({row.ratios['plain'].median:.2f}\N{MULTIPLICATION SIGN})"
+        ranks = "1 rank" if row.case["ranks"] == 1 else f"{row.case['ranks']} ranks"
+        cells.setdefault(row.contender, {})[f"{row.case['arrays']} arrays, {ranks}"] = text
+    lines = [[title, *cells[name].values()] for name, title in FIXED_COST_TITLES.items() if name in cells]
+    return f"{markdown([[f'{step} step', *cells['plain']], *lines])}\n\n{commands('fixed_cost/result')}"
 
 
 def with_latency() -> str:
@@ -369,6 +399,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
         ),
     ),
     "rates": rates,
+    "fixed_cost": partial(fixed_cost, "training"),
+    "fixed_cost_evaluation": partial(fixed_cost, "evaluation"),
     "numpy_steps": partial(
         compare,
         Pair("numpy_steps/result", "{case}", ["mpi4py"], Kind.TOOL),

@@ -17,6 +17,7 @@ EMULATOR_BUILD = ROOT / "tests" / "without_gpu" / "cuda_emulator" / "build.py"
 WITH_HOSTS = ("drop_ins", "hosts_all_reduce", "hosts_step_time", "latency", "pipeline", "tensor")
 PACKAGE_OF = {
     "finetune": "trl",
+    "fixed_cost": "lightning",
     "goodput": "lightning",
     "privacy": "opacus",
     "reproduce": "opacus",

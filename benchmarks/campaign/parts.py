@@ -40,6 +40,7 @@ PARTS = (
     Part("trainers --jobs transformer --repeats 3 --variant transformer", ("result-transformer",), is_long=True),
     Part("kernels"),
     Part("numpy_steps"),
+    Part("fixed_cost"),
     Part(f"step_time --ranks 2 --models cnn,gpt,mlp_adam --contenders mpi_flat,{DDP},ddp_zero,hpctrain"),
     Part("drop_ins --ranks 2 --contenders ddp_gloo,ddp_hpctrain,fsdp2_gloo,fsdp2_hpctrain"),
     Part("finetune --others trl,trl_returning --steps 1", ("result", "result-memory")),

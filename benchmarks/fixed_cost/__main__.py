@@ -51,6 +51,9 @@ TOOLS = {"ddp": "ddp", "ddp_tuned": "ddp", "accelerate": "accelerate", "lightnin
 BOUNDS = {"plain": "ddp", "numpy_plain": "numpy"}
 MODULES = OURS | TOOLS | BOUNDS
 OTHER = "other_"  # begins the names of the contenders of --other
+BOUND_OF = {
+    name: ["numpy_plain" if "numpy" in name else "plain"] for name in (*OURS, *TOOLS, *(OTHER + name for name in OURS))
+}
 LOSS_TOLERANCE = 1e-4
 
 
@@ -80,9 +83,8 @@ def main() -> None:
     contenders = choose_contenders(asked)
     if not contenders:
         options.error("none of these contenders is installed")
-    names = [name for name in contenders if name not in BOUNDS]
     comparisons = {
-        "times plain": {name: ["numpy_plain" if "numpy" in name else "plain"] for name in names},
+        "times plain": BOUND_OF,
         "times best tool": {name: [*TOOLS] for name in OURS},
         "times other": {name: [OTHER + name] for name in OURS},
     }
