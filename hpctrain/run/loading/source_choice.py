@@ -34,6 +34,10 @@ def readable_dataset(dataset: Any, batch_size: Any, options: Mapping[str, Any], 
 
     has_torch = bool(from_torch("Tensor"))
     if is_table(dataset, batch_size, has_collate=has_collate, has_sampler=bool(samplers), has_torch=has_torch):
+        if isinstance(dataset, tuple) and isinstance(dataset[0], from_torch("Tensor")):
+            from torch.utils.data import TensorDataset
+
+            return TensorDataset(*ArrayTable(dataset).columns)  # which compares their lengths
         if has_collate:
             of_torch.append("collate_fn")
         if of_torch:

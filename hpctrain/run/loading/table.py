@@ -27,7 +27,9 @@ def is_table(dataset: Any, batch_size: Any, *, has_collate: bool, has_sampler: b
     if getattr(type(dataset), "__getitem__", None) not in (tuple.__getitem__, dict.__getitem__):
         return False
     arrays = dataset.values() if isinstance(dataset, dict) else dataset
-    if not arrays or not all(package_of(array) in ("numpy", "cupy") and array.ndim for array in arrays):
+    packages = {*map(package_of, arrays)}
+    are_tensors = packages == {"torch"} and isinstance(dataset, tuple)
+    if not arrays or not (are_tensors or packages <= {"numpy", "cupy"}) or not all(array.ndim for array in arrays):
         return False
 
     if isinstance(dataset, dict):
@@ -67,10 +69,9 @@ class ArrayTable:
         return max(lengths.values())
 
     def __getitem__(self, ids: Indices | int) -> Any:
-        is_named = isinstance(self.columns, dict)
-        arrays = self.columns.values() if is_named else self.columns
+        arrays = self.columns.values() if isinstance(self.columns, dict) else self.columns
         rows = [array[ids] if isinstance(array, np.ndarray) else take_rows(array, ids) for array in arrays]
-        return dict(zip(self.columns, rows, strict=True)) if is_named else self._make_tuple(rows)
+        return dict(zip(self.columns, rows, strict=True)) if isinstance(self.columns, dict) else self._make_tuple(rows)
 
 
 class TableReader:

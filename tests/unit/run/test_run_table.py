@@ -7,6 +7,7 @@ import pytest
 
 from hpctrain.errors import DataError
 from hpctrain.run.loading.local_reader import LocalReader, SampleRequest
+from hpctrain.run.loading.source_choice import readable_dataset
 from hpctrain.run.loading.table import ArrayTable, is_table
 
 X, Y = np.arange(30.0).reshape(10, 3), np.arange(10)
@@ -85,3 +86,16 @@ def test_samples_are_stacked_field_by_field():
 def test_samples_that_cannot_be_stacked_need_a_collate_function(samples, message):
     with pytest.raises(DataError, match=message):
         read(samples, [0, 1])
+
+
+def test_a_pair_of_tensors_has_a_sample_in_each_row():
+    import torch
+
+    options = {"sampler": None, "batch_sampler": None, "collate": None}
+    noisy, clean = torch.arange(12.0).reshape(6, 2), torch.zeros(6, 2)
+    dataset = readable_dataset((noisy, clean), 4, options, is_private=False)
+    assert (len(dataset), [part.tolist() for part in dataset[1]]) == (6, [[2, 3], [0, 0]])
+    rows = noisy.unbind()
+    assert readable_dataset(rows, 4, options, is_private=False) is rows
+    with pytest.raises(DataError, match="array 0 has 6, array 1 has 5"):
+        readable_dataset((noisy, clean[:5]), 4, options, is_private=False)
