@@ -81,7 +81,7 @@ PUBLIC_METHODS = {
 # The same for the subclasses of these.
 INTERNAL_IN_HELP = {
     nn.Module: {"own_passes", "part", "key", "num_gates"},
-    Optimizer: {"slots", "set_updated_parameters", "move_state", "over", "alone"},
+    Optimizer: {"slots", "set_updated_parameters", "move_state", "forget_views", "over", "alone"},
 }
 
 

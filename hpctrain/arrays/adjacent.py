@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.library import namespace_of
+from hpctrain.arrays.library import namespace_of, package_of
 
 Row = Sequence[Any]
 """Arrays of equal size that belong together, such as a parameter, its gradient and its state."""
@@ -15,6 +15,8 @@ Row = Sequence[Any]
 
 def joined(rows: Sequence[Row]) -> Sequence[Row]:
     """Rows with the same elements, in which those whose arrays are all adjacent have become one, of 1-D views."""
+    if not rows or package_of(rows[0][0]) not in ("numpy", "cupy"):  # other arrays do not show their addresses
+        return rows
     runs: list[list[Row]] = []
     for row in sorted((row for row in rows if row[0].size), key=lambda row: _address(row[0])):
         if runs and all(map(_are_adjacent, runs[-1][-1], row)):

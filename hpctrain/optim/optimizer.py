@@ -79,7 +79,8 @@ class _Views(Generic[T]):
         key = [*map(id, arrays)], layout
         if key != self._key:
             self._arrays, self._views = arrays, [*make()]
-            are_contiguous = all(array.flags.c_contiguous for array in arrays)  # else a flat array is a copy
+            # The flat form of any other array may be a copy.
+            are_contiguous = all(hasattr(array, "flags") and array.flags.c_contiguous for array in arrays)
             self._key = key if are_contiguous else None
         return self._views
 

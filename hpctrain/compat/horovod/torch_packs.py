@@ -40,5 +40,7 @@ def packed(gradients: Sequence[torch.Tensor]) -> torch.Tensor:
 @torch.no_grad()
 def unpack(pack: torch.Tensor, gradients: Sequence[torch.Tensor]) -> None:
     """Copy the numbers back."""
-    for gradient, numbers in zip(gradients, pack.split([gradient.numel() for gradient in gradients]), strict=True):
+    for gradient, numbers in zip(
+        gradients, pack.split_with_sizes([gradient.numel() for gradient in gradients]), strict=True
+    ):
         gradient.copy_(numbers.view_as(gradient))

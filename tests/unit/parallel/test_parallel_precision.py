@@ -164,7 +164,7 @@ def test_so_are_those_of_a_stage_whose_ranks_share_gradients_out() -> None:
     gradients = GradientsOfStep([place], Opened())
     for size in (256, *[1] * 64):
         (parameter * size).sum().backward()
-        gradients.move(place)
+        gradients.move([place])
     assert gradients.collect() == [True]
     assert buffers[0].tolist() == [320.0] * 4
 
