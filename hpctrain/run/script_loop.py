@@ -372,7 +372,7 @@ class ScriptLoop:
         run.num_steps += 1
         self._add_to_epoch(means, samples or 1, is_finite=is_finite)
         record = self._step_end.record_step(
-            {"learning_rate": run.timer.learning_rate, **means},
+            {"learning_rate": run.learning_rate, **means},
             epoch=self.position.epoch,
             samples=samples,
             local_samples=0 if run.world.rank else samples,

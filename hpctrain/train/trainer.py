@@ -411,6 +411,8 @@ class Trainer:
             self._check_step(checks)
         norm = {"gradient_norm": self.synchronizer.gradient_norm} if is_logged and agreed.is_finite else {}
         ended = self._record(batch, sums, seconds, {**norm, "learning_rate": rate})
+        if self.callbacks:
+            self._update_final()  # they may read `run.final`
         for callback in self.callbacks:
             callback.on_step(run, self.engine.module, ended.metrics)
         if self.unfreezing:

@@ -68,8 +68,10 @@ class Loop:
 
     def distribute(self, module, **settings):
         hpctrain.distribute(module, self.optimizer, group=self.group, **{"bucket_bytes": 2**20, **settings})
-        sync = synchronizer_of(module, "").plan.gradient_sync
+        synchronizer = synchronizer_of(module, "")
+        sync = synchronizer.plan.gradient_sync
         sync.start = self._recorded("s", sync.start)
+        synchronizer._compose()
 
     def train(self, module, rows=(2, 2, 2)):
         """Returns the warnings of hpctrain."""

@@ -501,3 +501,15 @@ def test_each_batch_of_an_evaluation_begins_without_dropout_and_is_read_with_aut
     hpctrain.fit(MonteCarlo(), *QUIET, "training.max_steps=1", "run.checks=false", f"run.dir={folder}")
     assert modes[-3:] == [False] * 3
     assert reads[-3:] == [True] * 3
+
+
+def test_a_callback_finds_the_mean_of_the_epoch_so_far(folder):
+    losses, means = [], []
+
+    class Watch(hpctrain.Callback):
+        def on_step(self, run, model, metrics):
+            losses.append(metrics["first"])
+            means.append(run.final["train_first"])
+
+    hpctrain.fit(Words(Watch()), *QUIET, "training.max_steps=2", "run.checks=false", f"run.dir={folder}")
+    assert means == pytest.approx([losses[0], sum(losses) / 2])
