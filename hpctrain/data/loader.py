@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from itertools import accumulate, islice, pairwise
+from itertools import accumulate, chain, islice, pairwise, repeat
 from math import prod
 from typing import Any, Protocol, Self, cast
 
@@ -280,7 +280,8 @@ class Loader:
         dataset = cast(Dataset, self._dataset)
         num_values = self.full_batch()[0] * (prod(dataset.sample_shape) + dataset.num_outputs)
         length = min(max(_VALUES_AT_ONCE // max(num_values, 1), 1), _BATCHES_AT_ONCE)
-        while group := [*islice(places, length)]:
+        lengths = chain([1], repeat(length))  # large data get memory for prepared samples only after the first step
+        while group := [*islice(places, next(lengths))]:
             batches: list[Batch] = []
             if len(group) > 1 and not group[0].read:
                 with suppress(DataError):  # the steps before the damaged sample are still made

@@ -15,7 +15,8 @@ pytestmark = pytest.mark.most_ranks(2)
 
 PACKAGE = str(Path(hpctrain.__file__).parent)
 STEPS = 48
-WAITS = ("backoff.py",)  # how often a waiting rank polls depends on the machine
+# How often a waiting rank polls depends on the machine. Without MPI, our own code does the work of that library.
+LEFT_OUT = tuple(f"{PACKAGE}/comm/{name}" for name in ("backoff.py", "local/", "gloo/"))
 QUIET = ["run.curves=false", "run.progress=none", "run.count_flops=false"]
 JOB = [*QUIET, "training.batch_size=8", f"training.max_steps={STEPS}"]
 X, Y = np.random.default_rng(0).normal(size=(8 * STEPS, 4)).astype("float32"), np.arange(8 * STEPS) % 3
@@ -57,7 +58,7 @@ def task(folder, num_layers=2):
 def loop(folder, num_layers=2):
     with hpctrain.Run("loop", *QUIET, dir=folder / f"run{num_layers}") as run:
         model = network(num_layers)
-        model, optimizer = hpctrain.distribute(model, torch.optim.Adam(model.parameters()))
+        model, optimizer = hpctrain.distribute(model, torch.optim.Adam(model.parameters()), group=run.world)
         loader = run.loader((torch.from_numpy(X), torch.from_numpy(Y)), batch_size=8)
         run.track(model=model, optimizer=optimizer)
         for _ in run.epochs(1):
@@ -88,7 +89,7 @@ def calls_of_a_step(train, *arguments):
     fewest = steps[-2]
     for step in steps[STEPS // 2 : -1]:
         fewest &= step
-    return Counter({code: number for code, number in fewest.items() if not code.co_filename.endswith(WAITS)})
+    return Counter({code: number for code, number in fewest.items() if not code.co_filename.startswith(LEFT_OUT)})
 
 
 @pytest.fixture
@@ -115,7 +116,9 @@ def folder(world, tmp_path):
 )
 def test_a_step_makes_few_calls(folder, train, settings, most_calls):
     calls = calls_of_a_step(train, folder, *settings)
-    assert calls.total() <= most_calls, sorted(f"{code.co_qualname} {number}" for code, number in calls.items())
+    assert calls.total() <= most_calls, "\n".join(
+        f"{number} {code.co_qualname} in {code.co_filename}" for code, number in calls.most_common()
+    )
 
 
 @pytest.mark.parametrize(("train", "most_calls"), [(task, 3.5), (loop, 1.5)])

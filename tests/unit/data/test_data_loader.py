@@ -86,7 +86,7 @@ def test_small_batches_are_read_together(open_ranks, archive, monkeypatch, size,
     reads, read = [], Dataset.read
     monkeypatch.setattr(Dataset, "read", lambda dataset, ids: reads.append(ids) or read(dataset, ids))
     assert [(contents(loader.epoch(2, 1)), contents(loader.evaluation(4))) for loader in together] == expected
-    assert len(reads) == 2 * size
+    assert len(reads) == 4 * size  # each pass reads its first batch, and then the others
 
 
 def test_the_batches_before_a_damaged_sample_are_served_from_their_group(open_ranks, archive, monkeypatch):
