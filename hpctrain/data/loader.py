@@ -284,12 +284,12 @@ class Loader:
         while group := [*islice(places, next(lengths))]:
             batches: list[Batch] = []
             if len(group) > 1 and not group[0].read:
-                with suppress(DataError):  # the steps before the damaged sample are still made
+                with suppress(Exception):  # the steps before the damaged sample are still made
                     batches = self._read_at_once(dataset, group)
             try:
                 for place in group[len(batches) :]:
                     batches.append(self._read(place))
-            except DataError:
+            except Exception:
                 yield batches
                 raise
             yield batches

@@ -84,10 +84,6 @@ class _Views(Generic[T]):
             self._key = key if are_contiguous else None
         return self._views
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        """A copy is empty, because copied views would not belong to the copied arrays."""
-        return _Views, ()
-
 
 class Optimizer(ABC):
     """The base class of the optimizers in `hpctrain.optim`, which all have these attributes and methods.
@@ -143,6 +139,14 @@ class Optimizer(ABC):
         """Internal: release the views that steps keep of the parameters, their gradients and the state."""
         self._blocks: _Views[_UpdateBlock] = _Views()
         self._joined_gradients: _Views[Sequence[Array]] = _Views()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy gets no views, because copied views would not belong to the copied arrays."""
+        return {name: value for name, value in vars(self).items() if not isinstance(value, _Views)}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self.forget_views()
 
     def step(self) -> None:
         """Update all parameters in place from their gradients.

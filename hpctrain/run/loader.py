@@ -71,11 +71,11 @@ class RunLoader:
         try:
             with closing(self._batches(current)) as batches:
                 while current.is_open and not (loop.is_over and current.has_steps):
-                    section = timer.switch("data")
+                    timer.switch("data")
                     try:
                         batch = next(batches, None)
                     finally:
-                        timer.switch(section)
+                        timer.switch("other")  # not the earlier section, which may be over if a thread reads
                     if batch is None:
                         is_exhausted = True
                         break

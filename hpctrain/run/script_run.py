@@ -96,7 +96,7 @@ class ScriptRun:
 
     def mean(self, values: Any, weights: Any, loader: RunLoader | None) -> Any:
         """See `Run.mean`."""
-        batch = self.loop.served.batch_of(values, None if loader is None else loader.feed)
+        batch = self.loop.batch_of(values, loader)
         has_weights = weights is not None
         if isinstance(values, np.ma.MaskedArray) or isinstance(weights, np.ma.MaskedArray):
             values, weights = without_masked(values, weights)

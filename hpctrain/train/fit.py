@@ -39,8 +39,9 @@ class FitResult:
     """What `hpctrain.fit` returns when the training is complete.
 
     Attributes:
-        model: the trained model. It is still distributed: see `predict`, `state_dict` and `close`. With `training.ema`
-            it has the averaged weights, which are the weights that were validated.
+        model: the trained model. That of a task is still distributed: see `predict`, `state_dict` and `close`. Of a
+            built-in model, it is this rank's part: `load_model` returns the whole one. With `training.ema` it has the
+            averaged weights, which are the weights that were validated.
         summary: the content of summary.json.
         dir: the run directory.
     """

@@ -342,6 +342,8 @@ class Trainer:
         run, timer, per_epoch, total_steps = self.run, self.timer, self.train_loader.batches_per_epoch, self.total_steps
         every_steps = self.training.evaluate_every_steps
         stop = total_steps - self.epoch * per_epoch  # the job must not wait for a batch that it will not use
+        if every_steps and self.train_loader.has_thread:  # nor read batches that an evaluation would discard
+            stop = min(stop, self.step % per_epoch + every_steps - self.step % every_steps)
         with ExitStack() as stack:
             batches = stack.enter_context(closing(self.train_loader.epoch(self.epoch, self.step % per_epoch, stop)))
             stack.callback(self._update_final)

@@ -5,7 +5,7 @@ import pytest
 from support.trainers import trainer_of
 
 from hpctrain.data import look_through, prepared_samples
-from hpctrain.data.dataset import OnDemandReader
+from hpctrain.data.dataset import Dataset, OnDemandReader
 from hpctrain.data.prefetch import ahead
 from hpctrain.data.sources.csv_file import Csv
 from hpctrain.data.sources.retries import Retries
@@ -168,6 +168,21 @@ def test_large_data_are_prepared_once_after_the_first_step(train, engine):
 def test_ranks_that_divide_the_features_keep_their_own(train, group):
     settings = "data.partition=feature", f"parallel.tensor={group.size}"
     assert train("kept", *settings)[0] == train("plain", *settings, "data.decoded_copy=none")[0]
+
+
+def test_a_thread_reads_no_batch_that_an_evaluation_would_discard(world, folder, monkeypatch):
+    read = record_rows(monkeypatch, Dataset, "read")
+    settings = ["data.source=npy", f"data.path={folder}/a.npz", "model.kind=mlp", "model.engine=numpy"]
+    settings += [
+        "training.epochs=1",
+        "training.batch_size=4",
+        "training.evaluate_every_steps=5",
+        "data.test_fraction=0",
+    ]
+    trainer = trainer_of(load_job(folder / "job.toml", [*settings, "checkpoint.canary=false"]), world, folder / "run")
+    read.clear()
+    trainer.fit()
+    assert sum(world.comm.gather_objects(len(read))) == len(trainer.data.train)
 
 
 def test_the_copy_leaves_the_job_room_to_double(train, group, monkeypatch):

@@ -34,7 +34,8 @@ def test_a_study_finds_the_samples_and_a_slow_rank(launch, tmp_path):
     done = launch(*line.split(), cwd=tmp_path, timeout=SECONDS)
     assert done.returncode == 0
     assert "24 on 1 rank (4 forward passes on a rank) and 24 on 2 ranks (2 forward" in done.stdout
-    assert "In 1 run the script resumed" in done.stdout
+    assert "the script resumed" not in done.stdout  # the study has undone the file of its first run
+    assert not (tmp_path / "last.pt").exists()
     rows = csv.DictReader((tmp_path / "out/results.csv").read_text().splitlines())
     names = ("mode", "steps", "slowest_rank", "bytes_sent")
     assert [[row[name] for name in names] for row in rows] == [["strong", "12", "", ""], ["strong", "12", "1", ""]]
