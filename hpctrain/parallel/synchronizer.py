@@ -559,12 +559,16 @@ class Synchronizer:
                 end_round()
         self.plan.gradient_sync.finish(notes)
 
+    @record_phase("the average of gradients")
+    def _average_now(self) -> None:
+        if self._has_raised:
+            self._clear_up()
+        self._average()
+
     def means(self) -> Sequence[Any]:
         """For each bucket, the mean gradient of what this rank updates, averaged now if need be: 1-D. All ranks."""
         if not self._to_step:
-            if self._has_raised:
-                self._clear_up()
-            self._average()
+            self._average_now()
         if not self._gradients:
             work = self._work
             reduced = self._gradients = self._trainable.owned_gradients()

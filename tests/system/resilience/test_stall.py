@@ -71,6 +71,29 @@ for batch in range(2 if world.rank == 1 else 3):
     optimizer.step()
 """
 
+TASK = """
+import sys, time
+import torch
+import hpctrain
+
+class Sleeper(hpctrain.Task):
+    num_steps = -1
+
+    def model(self):
+        return torch.nn.Linear(6, 2)
+
+    def datasets(self):
+        return torch.utils.data.TensorDataset(torch.rand(80, 6)), None
+
+    def loss(self, outputs, batch):
+        self.num_steps += 1
+        if self.num_steps == 4 and hpctrain.init().rank == 1:
+            time.sleep(60)
+        return outputs.square().sum(1)
+
+hpctrain.fit(Sleeper(), "training.batch_size=8", "comm.stall_seconds=3", "comm.stall_action=stop", *sys.argv[1:])
+"""
+
 CALL = r"all_reduce\(sum\) of float32 x 10, call 18 of ranks 0-2, \S+/script.py:\d+"
 TIME = r"\d\d:\d\d:\d\d"
 
@@ -197,6 +220,13 @@ def test_a_rank_with_fewer_batches_is_named(launch: Callable, tmp_path: Path) ->
         rf"rank \d has waited for \d+ s in backward\(\), {step}, and rank 1 is not in it\. Rank 1 has left the training"
     )
     assert re.search(rf"{words} loop, and ranks 0, 2 wait in step 3: ranks must make equally many steps", done.stderr)
+
+
+def test_a_task_that_waits_for_gradients_in_shared_memory_stalls(launch: Callable, tmp_path: Path) -> None:
+    (tmp_path / "task.py").write_text(TASK)
+    done = launch("python", str(tmp_path / "task.py"), f"run.dir={tmp_path / 'run'}", ranks=2, timeout=120)
+    assert done.returncode == 1
+    assert re.search(r"in the average of gradients, step \d of ranks 0-1, \S+, and rank 1 is not in it", done.stderr)
 
 
 def test_a_report_is_all_unless_more_is_asked_for(start: Callable, script: Path) -> None:
