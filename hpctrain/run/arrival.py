@@ -69,7 +69,8 @@ class LoopArrival:
         self._calls: Counter[str] = Counter()
         self._landmark = _BEGINNING
         self._target: tuple[str, int] | None = None
-        self._has_skipped = False
+        self._has_skipped = self._has_begun_loop = False
+        self._is_fold = False  # whether the last loop lies in a loop of the script; at first, that of the checkpoint
         self._has_resumed_pass = False
         self._values_around_run = loop_values()
         self._first_phases: dict[str, int] = {}  # of all `loop_values` so far
@@ -82,6 +83,8 @@ class LoopArrival:
         state["optimizers"] = self._optimizers.recorded
         if self._round:
             state["round"] = self._round
+        if self._is_fold:
+            state["is_fold"] = True
         if self._folds and not self.is_asked:
             state["folds"] = self._folds
         if self._finished.beginning[1]:
@@ -95,7 +98,7 @@ class LoopArrival:
             self._edits.load_state_dict(state["edits"])
             self._optimizers.recorded = state.get("optimizers", {})
             self._round = state.get("round", {})
-            self._folds = state.get("folds", [])
+            self._folds, self._is_fold = state.get("folds", []), state.get("is_fold", False)
             self._finished.beginning = state.get("beginning", ("", {}))
             self._first_phases = dict(self._round)
         elif self._position.loops_ahead is not None:
@@ -138,13 +141,18 @@ class LoopArrival:
         if self._last_loop and self._replaces_model(objects):
             self._folds = sorted({*self._folds, self._last_loop})
         self._optimizers.before_load(objects, is_resumed=self.is_pending)
-        with self._changes.loading(known) as unchanged:
+        with (
+            self._finished.keeping_weights(objects if self._is_before_loops and not is_there else {}) as rewound,
+            self._changes.loading(known) as unchanged,
+        ):
             self._tracked.add(objects, loads_known=self.is_pending, may_differ=may_differ, unchanged=unchanged)
         self._optimizers.after_load()
         if self.is_pending:
             self._edits.note_loaded(objects)
         if self.is_pending and not is_there:
             self._changes.watch(objects)
+        self._changes.forget(rewound)
+        self._is_rewound |= bool(rewound)
         if self._target and self._target[0] == "unknown":  # otherwise the set-up draws what it drew at first
             self._tracked.restore_generators()
         if is_there:
@@ -152,13 +160,20 @@ class LoopArrival:
             self._target = None
         self.begin_set_up()
 
+    @property
+    def _is_before_loops(self) -> bool:
+        """Whether several loops will follow. The script may then copy its weights, to begin each loop with them."""
+        has_several = self._is_fold or self._tracked.finished_loops is not None
+        return self.is_pending and has_several and self.is_same_program and not self._has_begun_loop
+
     def _replaces_model(self, objects: Mapping[str, Any]) -> bool:
         earlier = self._tracked.objects
         models = {name: thing for name, thing in objects.items() if hasattr(thing, "named_parameters")}
         return any(earlier.get(name, model) is not model for name, model in models.items())
 
-    def enter_epochs(self) -> None:
+    def enter_epochs(self, *, is_fold: bool) -> None:
         """The position has entered a loop over `run.epochs`. Raises SettingsError if it has taken it for another."""
+        self._is_fold, self._has_begun_loop = is_fold, True
         values = loop_values() - self._values_around_run
         if self.is_pending and self._round:
             self._ranks.once(lambda: self._check_round(values))
@@ -186,8 +201,8 @@ class LoopArrival:
             text = f"another loop over run.epochs() gets the state of that with {listed(missing)}. {LOOP_OVER_ALL}"
             self._note(warning("resume-other-fold", text))
 
-    def leave_epochs(self, *, is_skipped: bool, is_complete: bool, is_fold: bool) -> None:
-        """The position has left it. `is_fold`: whether it lies in a loop of the script, so that another may follow."""
+    def leave_epochs(self, *, is_skipped: bool, is_complete: bool) -> None:
+        """The position has left it."""
         self.begin_section()
         if is_skipped and self._position.loops_ahead is None:
             self._load_at_beginning()
@@ -195,7 +210,7 @@ class LoopArrival:
             if self._target and self._target[0] == "pass" and is_complete:
                 self._load()  # the run has no steps left
             self._target = None
-            self._keep(f"epochs {self._position.phase}", may_gather=is_complete and is_fold)
+            self._keep(f"epochs {self._position.phase}", may_gather=is_complete)
         self.begin_set_up()
 
     def begin_section(self) -> None:
@@ -207,6 +222,7 @@ class LoopArrival:
     def in_steps(self, first: int, end: int, *, is_fold: bool) -> Iterator[None]:
         """Context of a loop over `run.steps`, which has the steps from `first` to `end` left."""
         self._count("steps")
+        self._is_fold, self._has_begun_loop = is_fold, True
         loop, is_skipped, is_complete = f"steps {end}", False, False
         self._end_set_up()
         if self._target:
@@ -227,7 +243,7 @@ class LoopArrival:
             is_complete = True
         finally:
             if not (is_skipped or self._position.is_inside):
-                self._keep(loop, may_gather=is_complete and is_fold)
+                self._keep(loop, may_gather=is_complete)
             self.begin_set_up()
 
     def _keep(self, loop: str, *, may_gather: bool) -> None:
@@ -351,9 +367,10 @@ class LoopArrival:
     def _note_skipped(self, *, has_state: bool = False) -> None:
         self._has_skipped = True
         self._has_resumed_pass = False
-        if has_state:
-            return
-        self._note(
-            "the script skips a loop that it had finished, so the code after that loop sees later weights: run.log() "
-            "is ignored there, and files of your own need `if not run.is_catching_up`"
-        )
+        if not has_state:
+            self._note(
+                "the script skips a loop that it had finished, so the code after that loop sees later weights: "
+                "run.log() is ignored there, and files of your own need `if not run.is_catching_up`"
+            )
+        elif not self.is_same_program:
+            self._note("the script skips the loops that it had finished: edits, such as more epochs, do not reach them")

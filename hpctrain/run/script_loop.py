@@ -91,7 +91,8 @@ class ScriptLoop:
         self.passes = LoaderPasses(self.position, self.stack)
         self.served = ServedBatches(self.passes, self.models.synchronizers, run.warn)
         self.arrival = LoopArrival(run, self.position, self.passes, self.note_once, self._load_sources)
-        self.is_over = self._is_at_limit = self._has_stepped = False
+        self.is_over = self._is_at_limit = self._has_stepped = self._has_left_steps = False
+        self._whole_steps = 0  # the number of the last loop over `run.steps` that this start has trained to its end
 
         # What it reports.
         self.checks = LoopService()  # it does nothing, unless the run replaces it
@@ -145,6 +146,7 @@ class ScriptLoop:
             "is_stopped": self.is_over and not self._is_at_limit,
             "flaw": self._places.flaw,
             "has_all_models": self._has_all_models,
+            "has_left_steps": self._has_left_steps,
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -155,7 +157,7 @@ class ScriptLoop:
             self.note_once(warning("resume-not-exact", f"the run may not go on exactly where it was, because {flaw}"))
         self.arrival.load_state_dict(state.get("arrival"))
         self._summed_epoch, self._step_end.epoch_sums = state["sums"]
-        self._stream_ends = state.get("streams", [])
+        self._stream_ends, self._has_left_steps = state.get("streams", []), state.get("has_left_steps", False)
         self.run.final.update(state["final"])
         self.is_over, self._has_all_models = state["is_stopped"], state["has_all_models"]
 
@@ -201,7 +203,7 @@ class ScriptLoop:
         is_skipped = not position.enter_epochs(call.headers, self.stack.rounds())
         self.passes.begin_section()
         try:
-            self.arrival.enter_epochs()
+            self.arrival.enter_epochs(is_fold=bool(call.around))
             if not is_skipped:
                 self.checks.on_loop(has_rounds=position.epoch < number)
                 while position.epoch < number and not self.is_over:
@@ -216,7 +218,7 @@ class ScriptLoop:
                 self._step_end.mark_changed()
             position.leave_epochs()
             self.passes.begin_section()
-            self.arrival.leave_epochs(is_skipped=is_skipped, is_complete=is_left, is_fold=bool(call.around))
+            self.arrival.leave_epochs(is_skipped=is_skipped, is_complete=is_left)
 
     def _end_epoch(self, *, is_last: bool) -> None:
         if self._is_at_limit and self._step_end.is_saved:
@@ -233,18 +235,27 @@ class ScriptLoop:
 
     def steps(self, number: int) -> Iterator[int]:
         """See `Run.steps`."""
-        self._total_steps = number
+        if 0 < number <= self._whole_steps:
+            raise SettingsError(
+                f"run.steps({number}) would make no step, because it counts all steps of the run, and an earlier loop "
+                f"has made {self._whole_steps}: give the total, as in run.steps((fold + 1) * {number})"
+            )
+        self._total_steps, first = number, self.run.num_steps
         call = self.stack.call()
         in_steps = self.arrival.in_steps(self.run.num_steps, number, is_fold=bool(call.around))
         with in_steps, self.position.in_steps(call.headers):
-            self.checks.on_loop(has_rounds=self.run.num_steps < number)
+            self.checks.on_loop(has_rounds=first < number)
             self._begin_work()
             for step in range(self.run.num_steps, number):
                 if self.is_over:
                     break
                 self.position.step = step
                 num_steps = self.run.num_steps
-                yield step
+                try:
+                    yield step
+                except GeneratorExit:
+                    self._has_left_steps = True
+                    raise
                 if self.run.num_steps == num_steps:
                     self.saves.keep_best("batch")
                 elif self.saves.is_busy:
@@ -252,6 +263,9 @@ class ScriptLoop:
             if not self._step_end.is_saved:  # for the last checkpoint, which follows the end of the script
                 self.checks.on_save_place(self.position.step_loops, is_between_rounds=True)
             self._before_results()
+        # A script that breaks off its loop, and enters it again, may have rounds left when the steps are done.
+        if first < number <= self.run.num_steps and not self._has_left_steps:
+            self._whole_steps = number
 
     def _before_results(self) -> None:
         """A loop has run to its end. If it was finished already, the script is about to score the loaded weights."""

@@ -94,7 +94,8 @@ class TorchStateDict:
             if name := next((whole.names[p] for p in _parameters(optimizer) if p in whole.names), ""):
                 raise ModelError(
                     f'this {type(optimizer).__name__} has "{name}", which is distributed, but it was not passed to '
-                    "distribute(): pass all optimizers there, distribute(model, [first, second])"
+                    "distribute(): pass all optimizers there, distribute(model, [first, second]). If it is the "
+                    "optimizer of an earlier model, let run.track() replace it: give the new one the same name"
                 )
         if is_synchronized(optimizer):
             raise ModelError(f"this {type(optimizer).__name__} is of another model: pass the one that it trains")

@@ -13,7 +13,8 @@ either all loops are kept or none: a replay that breaks off would leave the file
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from typing import Any
 
@@ -25,10 +26,10 @@ from hpctrain.parallel.loop_state.state_dict import load_state_dict, state_dict
 from hpctrain.parallel.memory import is_torch
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.optimizer_edits import is_scheduler
-from hpctrain.run.saving.state_tree import decode, encode
+from hpctrain.run.saving.state_tree import Arrays, decode, encode
 from hpctrain.run.saving.stateful import stateful
 from hpctrain.run.saving.tracked_format import LOOP, digest_of
-from hpctrain.run.saving.tracked_model import TrackedModel
+from hpctrain.run.saving.tracked_model import TrackedModel, tracked_model
 
 MOST_BYTES = 2**30  # of all states, which each checkpoint holds
 MOST_LOOPS = 64
@@ -44,6 +45,7 @@ class FinishedLoops:
         self._tracked = run.tracked
         self._ranks = run.world.rank_group
         self._ended: dict[str, Any] = {}  # the states of the loops that have ended since the last step
+        self._at_end: dict[str, Any] = {}  # the tracked objects at the end of the last of these loops
         self.beginning: tuple[str, dict[str, str]] = "", {}  # the last loop, with the digests at its start
 
     def begin(self, loop: str) -> None:
@@ -64,7 +66,7 @@ class FinishedLoops:
 
         It must not after `break`, which looks like an exception that has ended the loop on this rank alone.
         """
-        self._ended[loop] = None
+        self._ended[loop], self._at_end = None, self._others()
         models = self._tracked.saved_models()
         are_local = all(map(_is_whole_on_each_rank, models.values()))
         weights = {}
@@ -90,17 +92,18 @@ class FinishedLoops:
                 states[name].pop("_metadata", None)  # as in `TrackedModel`
             arrays = encode(states, loop)
             if self._has_room(sum(map(num_bytes, arrays.values()))):
-                self._ended[loop] = decode(lambda name: np.array(arrays[name][...], order="C"), on_host=True)
+                self._ended[loop] = _on_host(arrays)
 
     def after_step(self, *, only_weights: bool) -> None:
         """Later checkpoints need the states of the loops that have ended.
 
         `only_weights`: a resumed script leaves out its own updates between the loops, so these must not be undone.
+        An object that the script has replaced since, such as the best weights of a fold, belongs to its loop alone.
         """
         if not self._ended:
             return
         if only_weights:
-            others = self._others().items()
+            others = [(name, thing) for name, thing in self._others().items() if self._at_end.get(name) is thing]
             records = {name for name, thing in others if not (hasattr(thing, "named_parameters") or is_array(thing))}
             for states in filter(None, self._ended.values()):
                 for name in records & states.keys():
@@ -111,7 +114,7 @@ class FinishedLoops:
             self._tracked.finished_loops = {_GIVEN_UP: {}}
         else:
             self._tracked.finished_loops = {**(self._tracked.finished_loops or {}), **self._ended}
-        self._ended = {}
+        self._ended, self._at_end = {}, {}
 
     def load(self, loop: str) -> list[str] | None:
         """Give the tracked objects their states at the end of a loop. Returns their names; None if it is not kept."""
@@ -124,6 +127,24 @@ class FinishedLoops:
         for name in sorted(states.keys() & others.keys()):
             self._tracked.set_earlier_state(name, states[name])
         return [*states]
+
+    @contextmanager
+    def keeping_weights(self, objects: Mapping[str, Any]) -> Iterator[list[str]]:
+        """Context that loads these objects, after which the models have their weights from before. Yields their names.
+
+        That holds for the models that `keep` would always keep.
+        """
+        models = {name: model for name, thing in objects.items() if (model := tracked_model(thing))}
+        modules = {id(model.module): model for model in models.values()}.values()  # an optimizer has its model too
+        size = sum(one.state.num_weights() for model in modules for one in model.synchronizers) * _BYTES_OF_WEIGHT
+        are_local = bool(models) and all(map(_is_whole_on_each_rank, modules))
+        if not are_local or self._ranks.once(lambda: self._has_given_up or size > MOST_BYTES):
+            yield []
+            return
+        copies = [(model.module, _on_host(encode(_local_weights(model.module), "model"))) for model in modules]
+        yield [*models]
+        for module, weights in copies:
+            load_state_dict(module, None, {"model": weights})
 
     def _others(self) -> dict[str, Any]:
         """Optimizers and schedulers are large or of no use, once their loop has ended."""
@@ -143,6 +164,11 @@ class FinishedLoops:
         if len(kept) > MOST_LOOPS or self._has_given_up:
             return False
         return sum(map(num_bytes, encode(kept, "finished loops").values())) + more_bytes <= MOST_BYTES
+
+
+def _on_host(arrays: Arrays) -> Any:
+    """A copy of the state that was encoded."""
+    return decode(lambda name: np.array(arrays[name][...], order="C"), on_host=True)
 
 
 def _is_whole_on_each_rank(model: TrackedModel) -> bool:

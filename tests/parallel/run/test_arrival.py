@@ -4,6 +4,7 @@ import json
 import shutil
 import signal
 from contextlib import suppress
+from copy import deepcopy
 from pathlib import Path
 
 import numpy as np
@@ -104,6 +105,28 @@ def folds_of_one_model(script):
     return scores
 
 
+def folds_from_a_copy(script):
+    script.begin()
+    first, scores = deepcopy(script.model.state_dict()), []
+    for _ in range(3):
+        script.model.load_state_dict(first)
+        scores.append(script.train().sum().item())
+    return scores
+
+
+def folds_with_their_best(script):
+    scores = []
+    for _ in range(3):
+        script.begin()
+        best = {"bias": 0.0}
+        script.run.track(best=best)
+        script.train(lambda best=best: best.update(bias=script.model.bias.sum().item()))
+        scores.append(best["bias"])
+        if not getattr(script.run, "is_catching_up", False):
+            print("a fold is done")
+    return scores
+
+
 def warm_up(script):
     script.begin()
     scheduler = torch.optim.lr_scheduler.LinearLR(script.optimizer, 0.1, 1.0, 4)
@@ -118,6 +141,11 @@ def phases(script):
     script.train()
     script.optimizer.param_groups[0]["lr"] **= 2
     return script.train()
+
+
+def scored_phases(script):
+    script.begin()
+    return script.train(), script.train()
 
 
 def aliases(script):
@@ -146,7 +174,10 @@ def until_complete(folder, shape, loop, **mesh):
 
 @pytest.mark.many_cases
 @pytest.mark.parametrize("loop", ["epochs", "steps"])
-@pytest.mark.parametrize("shape", [folds, untracked_folds, folds_of_one_model, warm_up, phases, aliases])
+@pytest.mark.parametrize(
+    "shape",
+    [folds, untracked_folds, folds_of_one_model, folds_from_a_copy, folds_with_their_best, warm_up, phases, aliases],
+)
 def test_repeated_set_up_does_no_harm(folder, shape, loop):
     expected = shape(Script(Plain(), loop))
     result, starts = until_complete(folder, shape, loop)
@@ -159,7 +190,7 @@ def test_repeated_set_up_does_no_harm(folder, shape, loop):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shard", ["optimizer", "parameters"])
-@pytest.mark.parametrize("shape", [folds, untracked_folds, phases])
+@pytest.mark.parametrize("shape", [folds, untracked_folds, phases, scored_phases])
 def test_nor_does_it_with_shards(folder, shape, shard):
     result, _ = until_complete(folder, shape, "epochs", shard=shard)
     torch.testing.assert_close(result, shape(Script(Plain(), "epochs")), rtol=0, atol=1e-12)
@@ -310,6 +341,27 @@ def test_a_training_set_may_grow_from_round_to_round(folder):
                 if not run.is_catching_up:
                     chosen += [len(chosen), len(chosen) + 1]
     assert (run.num_steps, len(chosen)) == (2 + 3 + 4, 10)
+
+
+def test_a_loop_that_repeats_the_total_of_steps_is_refused(folder):
+    with pytest.raises(hpctrain.SettingsError, match=r"run.steps\(2\) would make no step"):  # noqa: PT012, SIM117
+        with hpctrain.Run("test", *QUIET, dir=folder) as run:
+            for _ in range(2):
+                for _ in run.steps(2):
+                    run.step()
+
+
+def test_a_loop_over_steps_that_was_broken_off_may_be_entered_once_too_often(folder):
+    for stop in (3, 0):
+        with suppress(SystemExit), hpctrain.Run("test", *QUIET, dir=folder) as run:
+            for _ in range(4):
+                for step in run.steps(5):
+                    if step + 1 == stop:
+                        signal.raise_signal(signal.SIGUSR1)
+                    run.step()
+                    if step == 1:
+                        break
+    assert run.num_steps == 5
 
 
 def test_the_checkpoints_of_a_single_loop_hold_its_weights_once(folder):
