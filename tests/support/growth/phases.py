@@ -144,7 +144,7 @@ def simulate(comm: CountingCommunicator, meter: PhaseMeter, folder: Path, case: 
             stack.enter_context(_around(Trainer, "_record", _planted_faults))
         meter.mark()
         with (
-            _around(Trainer, "_next", lambda trainer, _: trainer.step == 1 and meter.mark("start-up")),
+            _around(Trainer, "_run_step", lambda trainer, _: trainer.step == 1 and meter.mark("start-up")),
             _around(StepEnd, "save", lambda _: meter.mark("step"), lambda _: meter.mark("save")),
         ):
             assert train([*job, f"run.dir={folder}/{case}-{comm.size}"]) == 0
