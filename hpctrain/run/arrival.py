@@ -26,6 +26,7 @@ from hpctrain.run.saving.finished_loops import FinishedLoops
 from hpctrain.run.saving.optimizer_edits import OptimizerEdits
 from hpctrain.run.saving.set_up_changes import SetUpChanges
 from hpctrain.run.saving.set_up_edits import SetUpEdits
+from hpctrain.run.start.decision import StartKind
 from hpctrain.run_dir.code_record import checksum_of_program
 
 _BEGINNING = ("epochs", 0)
@@ -70,7 +71,9 @@ class LoopArrival:
         self._landmark = _BEGINNING
         self._target: tuple[str, int] | None = None
         self._has_skipped = self._has_begun_loop = False
-        self._is_fold = False  # whether the last loop lies in a loop of the script; at first, that of the checkpoint
+        self._is_fold = False  # whether the last loop lies in a loop of the script
+        self._end_of_steps = 0  # of the last loop over `run.steps`
+        self._was_in_fold = False  # see `_is_in_fold`; of the checkpoint
         self._has_resumed_pass = False
         self._values_around_run = loop_values()
         self._first_phases: dict[str, int] = {}  # of all `loop_values` so far
@@ -83,8 +86,8 @@ class LoopArrival:
         state["optimizers"] = self._optimizers.recorded
         if self._round:
             state["round"] = self._round
-        if self._is_fold:
-            state["is_fold"] = True
+        if self._was_in_fold if self.is_pending else self._is_in_fold:
+            state["is_in_fold"] = True
         if self._folds and not self.is_asked:
             state["folds"] = self._folds
         if self._finished.beginning[1]:
@@ -98,7 +101,7 @@ class LoopArrival:
             self._edits.load_state_dict(state["edits"])
             self._optimizers.recorded = state.get("optimizers", {})
             self._round = state.get("round", {})
-            self._folds, self._is_fold = state.get("folds", []), state.get("is_fold", False)
+            self._folds, self._was_in_fold = state.get("folds", []), state.get("is_in_fold", False)
             self._finished.beginning = state.get("beginning", ("", {}))
             self._first_phases = dict(self._round)
         elif self._position.loops_ahead is not None:
@@ -161,10 +164,18 @@ class LoopArrival:
         self.begin_set_up()
 
     @property
+    def _is_in_fold(self) -> bool:
+        """Whether the script is in one of several loops, which a resume must enter again."""
+        position = self._position
+        has_work = position.is_inside or (bool(position.steps_loop) and self._run.num_steps < self._end_of_steps)
+        return has_work and (self._is_fold or self._tracked.finished_loops is not None)
+
+    @property
     def _is_before_loops(self) -> bool:
         """Whether several loops will follow. The script may then copy its weights, to begin each loop with them."""
-        has_several = self._is_fold or self._tracked.finished_loops is not None
-        return self.is_pending and has_several and self.is_same_program and not self._has_begun_loop
+        if not (self.is_pending and self._was_in_fold) or self._has_begun_loop:
+            return False
+        return self.is_same_program and self._run.loaded.start.kind != StartKind.FINISHED
 
     def _replaces_model(self, objects: Mapping[str, Any]) -> bool:
         earlier = self._tracked.objects
@@ -222,7 +233,7 @@ class LoopArrival:
     def in_steps(self, first: int, end: int, *, is_fold: bool) -> Iterator[None]:
         """Context of a loop over `run.steps`, which has the steps from `first` to `end` left."""
         self._count("steps")
-        self._is_fold, self._has_begun_loop = is_fold, True
+        self._is_fold, self._has_begun_loop, self._end_of_steps = is_fold, True, end
         loop, is_skipped, is_complete = f"steps {end}", False, False
         self._end_set_up()
         if self._target:
@@ -308,6 +319,11 @@ class LoopArrival:
     def end_without_step(self, *, only_loads: bool) -> None:
         """The script ends. Raises SettingsError for an ignored edit, unless it has asked for no training."""
         self._check_lost_fold()
+        if self._is_rewound and not self._has_begun_loop:
+            raise SettingsError(
+                "the script has ended before the loop of its checkpoint, so its model had the first weights: let it "
+                "enter its loops, which Run skips if they are finished, or use `hpctrain checkpoint export`"
+            )
         if self._is_rewound:  # a snapshot may still be saved as a checkpoint
             self._load(may_differ=True)
         elif self._position.loops_ahead is None and not only_loads:  # else its optimizers may be of an earlier loop

@@ -91,7 +91,7 @@ class ScriptLoop:
         self.passes = LoaderPasses(self.position, self.stack)
         self.served = ServedBatches(self.passes, self.models.synchronizers, run.warn)
         self.arrival = LoopArrival(run, self.position, self.passes, self.note_once, self._load_sources)
-        self.is_over = self._is_at_limit = self._has_stepped = self._has_left_steps = False
+        self.is_over = self._is_at_limit = self._has_stepped = False
         self._whole_steps = 0  # the number of the last loop over `run.steps` that this start has trained to its end
 
         # What it reports.
@@ -146,7 +146,6 @@ class ScriptLoop:
             "is_stopped": self.is_over and not self._is_at_limit,
             "flaw": self._places.flaw,
             "has_all_models": self._has_all_models,
-            "has_left_steps": self._has_left_steps,
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -157,7 +156,7 @@ class ScriptLoop:
             self.note_once(warning("resume-not-exact", f"the run may not go on exactly where it was, because {flaw}"))
         self.arrival.load_state_dict(state.get("arrival"))
         self._summed_epoch, self._step_end.epoch_sums = state["sums"]
-        self._stream_ends, self._has_left_steps = state.get("streams", []), state.get("has_left_steps", False)
+        self._stream_ends = state.get("streams", [])
         self.run.final.update(state["final"])
         self.is_over, self._has_all_models = state["is_stopped"], state["has_all_models"]
 
@@ -235,11 +234,12 @@ class ScriptLoop:
 
     def steps(self, number: int) -> Iterator[int]:
         """See `Run.steps`."""
-        if 0 < number <= self._whole_steps:
-            raise SettingsError(
-                f"run.steps({number}) would make no step, because it counts all steps of the run, and an earlier loop "
-                f"has made {self._whole_steps}: give the total, as in run.steps((fold + 1) * {number})"
+        if 0 < number <= self._whole_steps:  # as for a phase of length 0, so it cannot be refused
+            text = (
+                f"run.steps({number}) makes no step, because it counts all steps of the run, and an earlier loop has "
+                f"made {self._whole_steps}. For further steps give the total, as in run.steps((fold + 1) * {number})"
             )
+            self.note_once(warning("loop-without-steps", text))
         self._total_steps, first = number, self.run.num_steps
         call = self.stack.call()
         in_steps = self.arrival.in_steps(self.run.num_steps, number, is_fold=bool(call.around))
@@ -251,11 +251,7 @@ class ScriptLoop:
                     break
                 self.position.step = step
                 num_steps = self.run.num_steps
-                try:
-                    yield step
-                except GeneratorExit:
-                    self._has_left_steps = True
-                    raise
+                yield step
                 if self.run.num_steps == num_steps:
                     self.saves.keep_best("batch")
                 elif self.saves.is_busy:
@@ -263,8 +259,7 @@ class ScriptLoop:
             if not self._step_end.is_saved:  # for the last checkpoint, which follows the end of the script
                 self.checks.on_save_place(self.position.step_loops, is_between_rounds=True)
             self._before_results()
-        # A script that breaks off its loop, and enters it again, may have rounds left when the steps are done.
-        if first < number <= self.run.num_steps and not self._has_left_steps:
+        if first < number <= self.run.num_steps:
             self._whole_steps = number
 
     def _before_results(self) -> None:

@@ -343,25 +343,28 @@ def test_a_training_set_may_grow_from_round_to_round(folder):
     assert (run.num_steps, len(chosen)) == (2 + 3 + 4, 10)
 
 
-def test_a_loop_that_repeats_the_total_of_steps_is_refused(folder):
-    with pytest.raises(hpctrain.SettingsError, match=r"run.steps\(2\) would make no step"):  # noqa: PT012, SIM117
-        with hpctrain.Run("test", *QUIET, dir=folder) as run:
-            for _ in range(2):
-                for _ in run.steps(2):
-                    run.step()
+def test_a_loop_that_repeats_the_total_of_steps_gets_a_warning(folder):
+    with hpctrain.Run("test", *QUIET, dir=folder) as run:
+        for _ in range(2):
+            for _ in run.steps(2):
+                run.step()
+    run.world.barrier()
+    assert [note["id"] for note in json.loads((folder / "summary.json").read_text())["notes"]] == ["loop-without-steps"]
 
 
-def test_a_loop_over_steps_that_was_broken_off_may_be_entered_once_too_often(folder):
-    for stop in (3, 0):
-        with suppress(SystemExit), hpctrain.Run("test", *QUIET, dir=folder) as run:
-            for _ in range(4):
-                for step in run.steps(5):
-                    if step + 1 == stop:
-                        signal.raise_signal(signal.SIGUSR1)
-                    run.step()
-                    if step == 1:
-                        break
-    assert run.num_steps == 5
+def guarded_phases(script):
+    script.begin()
+    for end in (2, 4):
+        if script.run.num_steps < end:
+            script.num_phases = end // 2 - 1
+            script.train()
+    return script.model.bias.detach().clone()
+
+
+def test_a_script_that_enters_no_loop_has_the_weights_of_its_checkpoint(folder):
+    expected = guarded_phases(Script(Plain(), "steps"))
+    for _ in range(2):
+        torch.testing.assert_close(until_complete(folder, guarded_phases, "steps")[0], expected, rtol=0, atol=1e-12)
 
 
 def test_the_checkpoints_of_a_single_loop_hold_its_weights_once(folder):
