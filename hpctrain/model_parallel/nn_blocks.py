@@ -10,6 +10,7 @@ from hpctrain.assembly.divisible import Stage
 from hpctrain.base.formatting import listed
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Parts
+from hpctrain.model_parallel.pipeline.nn_shared_dropout import with_shared_dropout
 from hpctrain.model_parallel.placements import LayerPlacement
 from hpctrain.nn.module import Module, Parameter
 from hpctrain.nn.own_model import named_modules
@@ -126,7 +127,11 @@ class NnBlocks:
         used = {name for of_chunk in own.values() for name in of_chunk}
         in_model = {parameter: name for name, parameter in self.model.named_parameters()}
         layers = StageLayers({name: blocks[name] for name in names if name in used}, in_model)
-        return Stage(layers, {number: layers.part(of_chunk) for number, of_chunk in own.items()})
+        parts = {
+            number: with_shared_dropout(layers.part(of_chunk), [*blocks.values()], chunks[number])
+            for number, of_chunk in own.items()
+        }
+        return Stage(layers, parts)
 
 
 def may_skip_input_gradient(model: Module) -> bool:

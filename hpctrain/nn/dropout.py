@@ -1,13 +1,14 @@
 """Dropout whose masks depend on the sample, not on the rank that computes it.
 
-A mask depends only on (seed, layer, epoch, sample, element), so a run is the same for any number of ranks, and the same
-as with `hpctrain.nn.torch_dropout`. Srivastava et al. 2014, "Dropout: a simple way to prevent neural
-networks from overfitting"; kept activations are scaled by 1 / (1 - p) in training, so predictions need no scaling.
+A mask depends only on (seed, layer, epoch, call of the layer in the pass, sample, element), so a run is the same for
+any number of ranks, and the same as with `hpctrain.nn.torch_dropout`. Srivastava et al. 2014, "Dropout: a simple way
+to prevent neural networks from overfitting"; kept activations are scaled by 1 / (1 - p) in training, so predictions
+need no scaling.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from math import prod
 
 import numpy as np
@@ -23,6 +24,7 @@ from hpctrain.arrays.keyed_random import (
     uniform,
 )
 from hpctrain.arrays.library import package_of
+from hpctrain.errors import ModelError
 from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 
 
@@ -33,6 +35,8 @@ class Dropout(Module):
     and the index of the sample in its data set, so it is the same on any mesh and after a resume. If you call `forward`
     yourself in training, call `nn.key_dropout` first, or the layer raises ValueError. A job and
     `hpctrain.forward_backward` do that for you.
+
+    One layer may stand at several places of a model. It then draws another mask at each place.
 
     Args:
         xp: the module `numpy` or `cupy`.
@@ -53,7 +57,10 @@ class Dropout(Module):
         number: Callable[[Array], Array] = lambda elements: elements,
     ) -> None:
         super().__init__()
-        self._xp, self.p, self.number = xp, p, number
+        if not 0 <= p < 1:
+            raise ModelError(f'the dropout "{name}" has p={p}, but p must be at least 0 and below 1')
+        self._xp, self.p, self.name, self._number = xp, p, name, number
+        self.num_calls = 0  # in this pass of the whole model
         self._keys = (seed, name_key(name))
         self._epoch = 0
         self._ids: np.ndarray | None = None
@@ -65,23 +72,32 @@ class Dropout(Module):
             epoch, ids: as for `nn.key_dropout`.
         """
         self._epoch, self._ids = epoch, ids if package_of(ids) == "cupy" else np.asarray(ids)
+        self.num_calls = 0
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """Any shape (n, ...).
 
         In training `key_dropout` must be called first, for the same n samples, else ValueError is raised.
         """
+        return self._drop(x, self._number)
+
+    def _drop(self, x: Array, number: Callable[[Array], Array]) -> tuple[Array, Saved]:
+        call = self.num_calls
+        self.num_calls += 1
         if self.p <= 0 or self._scale is None:
             return x, None
         if self._ids is None or len(self._ids) != len(x):
             known = "none" if self._ids is None else str(len(self._ids))
             raise ValueError(f"dropout got {len(x)} samples, but has the ids of {known}: call key_dropout first")
-        states = self._xp.asarray(row_states(self._ids, *self._keys, self._epoch))  # hashed on the host
+        keys = [*self._keys, self._epoch]
+        if call:  # the first call has the keys of torch's `KeyedDropout`
+            keys.append(call)
+        states = self._xp.asarray(row_states(self._ids, *keys))  # hashed on the host
         if self._xp is np:
-            kept = host_mask(states, prod(x.shape[1:]), self.p, self.number)
+            kept = host_mask(states, prod(x.shape[1:]), self.p, number)
             factors = np.multiply(kept.reshape(x.shape), self._scale, dtype=np.result_type(x, self._scale))
             return x * factors, factors
-        elements = self.number(self._xp.arange(prod(x.shape[1:]), dtype="int64"))
+        elements = number(self._xp.arange(prod(x.shape[1:]), dtype="int64"))
         return _drop(x, states, elements, self.p, self._scale)
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
@@ -91,6 +107,28 @@ class Dropout(Module):
     def _scale(self) -> float | None:
         """Of the elements that are kept; None: nothing is dropped."""
         return 1 / (1 - self.p) if self.training else None
+
+
+class DropoutOfPart(Module):
+    """Stands for a `Dropout` at a place where a rank has a part of each sample. At other places it may have all of it.
+
+    `number` is as for `Dropout`.
+    """
+
+    def __init__(self, dropout: Dropout, number: Callable[[Array], Array]) -> None:
+        super().__init__()
+        self._dropout, self._number = dropout, number
+
+    def _forward(self, x: Array) -> tuple[Array, Saved]:
+        return self._dropout._drop(x, self._number)
+
+    def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
+        return self._dropout._backward_input(gradient, saved)
+
+    def modules(self) -> Iterator[Module]:
+        """Also the dropout, which gets the keys."""
+        yield self
+        yield self._dropout
 
 
 class MaskingNoise(Dropout):

@@ -9,14 +9,15 @@ from hpctrain.arrays.long_sums import sum_over
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part
 from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
+from hpctrain.nn.table_rows import add_to_rows
 from hpctrain.nn.tensor_axis import Change, TensorAxis, keep
 
 
 class Embedding(Module):
     """A table with a learned vector for each token, like torch.nn.Embedding.
 
-    It turns int64 tokens with the shape (n, positions) into vectors with the shape (n, positions, width). The weights
-    are 0 until you call `nn.initialize`.
+    It turns integer tokens with the shape (n, ...) into vectors with the shape (n, ..., width). The weights are 0 until
+    you call `nn.initialize`.
 
     A token outside the range from 0 to `num_tokens - 1` raises ModelError. In training on a GPU, only the first pass
     raises that error; in later passes, such a token gets a vector of NaN.
@@ -45,6 +46,10 @@ class Embedding(Module):
 
     def _checked(self, tokens: Array) -> tuple[Array, Change]:
         """Tokens that exist, and a function for their vectors."""
+        if tokens.dtype.kind not in "iu":
+            raise ModelError(f'an embedding got tokens of {tokens.dtype}, but needs integers: use astype("int64")')
+        if tokens.dtype != "int64":  # the index of an element of the table would overflow
+            tokens = tokens.astype("int64")
         is_known = (tokens >= 0) & (tokens < self._num_tokens)
         if self.training and self._has_checked and gpu_arrays_of(tokens):
             return tokens * is_known, lambda vectors: self._xp.where(is_known[..., None], vectors, vectors + nan)
@@ -57,12 +62,9 @@ class Embedding(Module):
         return None, (gradient, saved)
 
     def _backward_weight(self, kept: Saved) -> None:
-        # A product with one-hot tokens: as fast as adding vector by vector, which a GPU would do in a random order,
-        # with different bits each time.
         gradient, tokens = kept
-        num_tokens, width = self.weight.value.shape
-        one_hot = self._xp.arange(num_tokens)[:, None] == tokens.reshape(-1)
-        self.weight.gradient += one_hot.astype(gradient.dtype) @ gradient.reshape(-1, width)
+        vectors = gradient.reshape(tokens.size, gradient.shape[-1])
+        add_to_rows(self.weight.gradient, tokens.reshape(-1), vectors, xp=self._xp)
 
     def named_parameters(self) -> list[tuple[str, Parameter]]:
         """The weight (num_tokens, width)."""
@@ -90,12 +92,14 @@ class SplitEmbedding(Embedding):
         x, mark_unknown = self._checked(x)
         rows = x - self._first
         is_here = (rows >= 0) & (rows < len(self.weight.value))
-        vectors = self.weight.value[rows * is_here]
+        rows = rows % len(self.weight.value)  # the tokens of other ranks add zeros, evenly to all rows
+        vectors = self.weight.value[rows]
         vectors *= is_here[..., None]
-        return self._after.forward(mark_unknown(vectors)), rows  # for backward, other ranks' tokens match no row
+        return self._after.forward(mark_unknown(vectors)), (rows, is_here)
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[None, Saved]:
-        return super()._backward_input(self._after.backward(gradient), saved)
+        rows, is_here = saved
+        return super()._backward_input(self._after.backward(gradient) * is_here[..., None], rows)
 
 
 class Positions(Module):

@@ -47,7 +47,6 @@ def check_gradients(layer: Module, x: Array) -> None:
         raise ModelError("check_gradients(layer, x) needs a Module of hpctrain.nn, and an array with some samples")
     with _as_before(layer):
         check_model(layer)
-        key_dropout(layer, 0, np.arange(len(x)))
         dtype = next((parameter.value.dtype for _, parameter in layer.named_parameters()), x.dtype)
         _Comparison(layer, x.astype(dtype) if x.dtype.kind == "f" else x).run()
 
@@ -170,7 +169,8 @@ class _Comparison:
         return float((self._forward(self._x.copy())[0] * self._factors).sum())
 
     def _forward(self, x: Array) -> tuple[Array, Any]:
-        """A layer that draws from a global generator gets the same numbers each time."""
+        """Dropout, and a layer that draws from a global generator, get the same numbers each time."""
+        key_dropout(self._layer, 0, np.arange(len(x)))
         for name in ("python", "numpy"):
             seed_generator(name, 0)
         return self._layer.forward_pass(x)

@@ -10,10 +10,11 @@ from math import prod
 from typing import Any, ParamSpec
 
 from hpctrain.arrays.host_transfers import as_scalar
+from hpctrain.arrays.library import gpu_arrays_of
 from hpctrain.arrays.long_sums import sum_over
 from hpctrain.errors import DataError, ModelError
 from hpctrain.nn.module import Array, ArrayModule
-from hpctrain.nn.softmax_loss import softmax, softmax_loss
+from hpctrain.nn.softmax_loss import softmax_loss, wanted_shares, zero_unlabelled
 from hpctrain.nn.tensor_axis import TensorAxis
 
 P = ParamSpec("P")
@@ -60,10 +61,14 @@ def cross_entropy(
     The loss is finite for all finite logits. If a sample has several positions, its loss is the mean over these
     positions. As the `loss_fn` of `hpctrain.forward_backward`, pass `functools.partial(nn.cross_entropy, xp)`.
 
+    A negative target, such as -1 or -100, marks a sample or a position without a label. It has the loss 0 and the
+    gradient 0, and is never correct. It still counts in the number of samples or positions by which a mean divides.
+
     Args:
         xp: the module `numpy` or `cupy`.
-        logits: the outputs of the model, with the shape (n, classes) or (n, positions, classes). n may be 0.
-        targets: the class numbers as int64, with the shape (n,) or (n, positions).
+        logits: the outputs of the model, with the shape (n, classes) or (n, ..., classes). n may be 0. The classes are
+            on the last axis, whereas torch has them on the second axis.
+        targets: the class numbers as integers, with the shape (n,) or (n, ...).
         label_smoothing: the fraction of each target that is spread evenly over all classes, from 0 to 1. See Szegedy et
             al. 2016, "Rethinking the Inception architecture for computer vision", section 7.
         weights: a factor for each class, as in torch, with the shape (classes,).
@@ -73,22 +78,52 @@ def cross_entropy(
         number of correct samples. A sample is correct if its target has the largest logit. A sample with several
         positions counts with the fraction of its positions that are correct.
 
+    Raises ModelError if the shapes do not fit, or if a target is too large. On a GPU, a target that is too large gives
+    the loss NaN instead.
+
     Example:
         logits, targets = np.array([[2.0, 0.0], [1.0, 0.0]]), np.array([0, 1])
         loss, gradient, num_correct = hpctrain.nn.cross_entropy(np, logits, targets)
         assert gradient.shape == logits.shape and num_correct == 1
     """
-    shape, positions = logits.shape, prod(targets.shape[1:])
-    logits, targets = logits.reshape(-1, shape[-1]), targets.reshape(-1)
-    num_correct = as_scalar((logits.argmax(axis=1) == targets).sum())
-    if weights is not None:
-        shifted, gradient, totals = softmax(logits, xp=xp)
-        wanted, mass = weighted_targets(xp.arange(shape[-1]), targets, weights, label_smoothing)
-        losses = mass * xp.log(totals[:, 0]) - (wanted * shifted).sum(axis=1)
-        gradient = (gradient * mass[:, None] - wanted) / positions
-    else:
-        losses, gradient = softmax_loss(logits, targets, label_smoothing, positions, xp=xp)
+    shape = logits.shape
+    logits, targets, positions = _rows(logits, targets, shape[-1] if shape else 0, weights)
+    losses, gradient, best = softmax_loss(xp, logits, targets, label_smoothing, weights, positions)
+    num_correct = as_scalar((best == targets).sum())
     return as_scalar(losses.sum(dtype="float64")) / positions, gradient.reshape(shape), num_correct / positions
+
+
+def _rows(logits: Array, targets: Array, classes: int, weights: Array | None) -> tuple[Array, Array, int]:
+    """The logits with a row for each target, the flat targets, and their number in a sample. Raises ModelError."""
+    if targets.dtype.kind not in "iu":
+        raise ModelError(
+            f"cross_entropy got targets of {targets.dtype}, but needs the number of each class: convert labels with "
+            'astype("int64"), and one-hot targets with argmax(-1)'
+        )
+    if not classes or _without_ones(logits.shape[:-1]) != _without_ones(targets.shape):
+        raise ModelError(
+            f"cross_entropy got logits of shape {logits.shape} and targets of shape {targets.shape}, but the logits "
+            "need the shape of the targets and then an axis of classes: move the classes to the last axis"
+        )
+    if weights is not None and weights.shape != (classes,):
+        raise ModelError(f"cross_entropy got weights of shape {weights.shape}, but needs one for each of {classes}")
+    flat = targets.reshape(-1) if targets.dtype == "int64" else targets.reshape(-1).astype("int64")
+    if len(flat) and not gpu_arrays_of(flat) and (largest := int(flat.max())) >= classes:
+        raise ModelError(
+            f"cross_entropy got the target {largest}, but the model has outputs for the classes 0 to {classes - 1}: "
+            "number the classes from 0, or give the model more outputs"
+        )
+    return logits.reshape(len(flat), logits.shape[-1]), flat, _sample_size(targets)
+
+
+def _without_ones(shape: tuple[int, ...]) -> list[int]:
+    """Axes of length 1 after the first change no result, as in targets of shape (n, 1)."""
+    return [*shape[:1], *(length for length in shape[1:] if length != 1)]
+
+
+def _sample_size(array: Array) -> int:
+    """The divisor of the mean over a sample. A sample without elements has the loss 0."""
+    return max(prod(array.shape[1:]), 1)
 
 
 def weighted_targets(classes: Any, targets: Any, weights: Any, label_smoothing: float) -> tuple[Any, Any]:
@@ -138,38 +173,32 @@ def split_cross_entropy(
 
     Returns the same as `cross_entropy`, with the gradient with respect to this rank's logits. All ranks of the axis.
     """
-    shape, positions = logits.shape, prod(targets.shape[1:])
-    logits, targets = logits.reshape(-1, shape[-1]), targets.reshape(-1)
+    shape = logits.shape
+    logits, targets, positions = _rows(logits, targets, classes.number, weights)
     rows = xp.arange(len(logits))
+    _, share, spread, mass = wanted_shares(xp, targets, classes.number, label_smoothing, weights, logits.dtype)
     is_here = (classes.own.start <= targets) & (targets < classes.own.stop)
     places = (targets - classes.own.start) * is_here
+    share, spread = share * is_here, spread[classes.own.start : classes.own.stop]
     largest = logits.max(axis=1)
     gradient = xp.exp(logits - largest[:, None])
     first = logits.argmax(axis=1) + classes.own.start
-    of_own = logits[rows, places] * is_here
-    if weights is not None:
-        own = xp.arange(classes.own.start, classes.own.stop)
-        wanted, mass = weighted_targets(own, targets, weights, label_smoothing)
-        of_own = (wanted * logits).sum(axis=1)
-    elif label_smoothing:
-        of_own = (1 - label_smoothing) * of_own + label_smoothing / classes.number * logits.sum(axis=1)
+    of_own = xp.where(is_here, logits[rows, places], 0.0) * share.astype("float64")
+    if label_smoothing:
+        of_own += logits @ spread
     statistics = [largest, gradient.sum(axis=1), of_own, first]
     # float64 represents all class numbers exactly
     statistics = classes.axis.gather(xp.stack([its.astype("float64") for its in statistics], axis=1))
     maxima, sums, of_target, first = statistics.reshape(len(logits), classes.axis.size, 4).transpose(2, 0, 1)
     maximum = maxima.max(axis=1)
     totals = (sums * xp.exp(maxima - maximum[:, None])).sum(axis=1)
-    losses = xp.log(totals) + maximum - of_target.sum(axis=1)
-    gradient *= (xp.exp(largest - maximum) / totals).astype(gradient.dtype)[:, None]
-    num_correct = as_scalar((first[rows, maxima.argmax(axis=1)] == targets).sum())
-    if weights is not None:
-        loss = (mass * (xp.log(totals) + maximum) - of_target.sum(axis=1)).sum()
-        gradient = (gradient * mass[:, None] - wanted) / positions
-        return as_scalar(loss) / positions, gradient.reshape(shape), num_correct / positions
-    gradient[rows, places] -= is_here.astype(gradient.dtype) * (1 - label_smoothing)
+    losses = xp.where(targets < 0, 0.0, mass * (xp.log(totals) + maximum) - of_target.sum(axis=1))
+    gradient *= (xp.exp(largest - maximum) * mass / totals / positions).astype(gradient.dtype)[:, None]
+    gradient[rows, places] -= share / positions
     if label_smoothing:
-        gradient -= label_smoothing / classes.number
-    gradient /= positions
+        gradient -= spread / positions
+    zero_unlabelled(xp, gradient, targets)
+    num_correct = as_scalar((first[rows, maxima.argmax(axis=1)] == targets).sum())
     return as_scalar(losses.sum()) / positions, gradient.reshape(shape), num_correct / positions
 
 
@@ -183,9 +212,10 @@ def binary_cross_entropy(
 
     Args:
         xp: the module `numpy` or `cupy`.
-        logits: the outputs of the model before a sigmoid, with the shape (n, labels).
+        logits: the outputs of the model before a sigmoid, with the shape (n, ...), such as (n, labels).
         targets: numbers from 0 to 1, with the same shape.
-        weights: a factor for the positive targets of each label, like `pos_weight` in torch, with the shape (labels,).
+        weights: a factor for the positive targets of each label, like `pos_weight` in torch. It is broadcast to
+            the logits, so it has a shape such as (labels,), or (channels, 1, 1) for images.
         check: whether to raise DataError if a target is below 0 or above 1.
 
     Returns:
@@ -195,16 +225,27 @@ def binary_cross_entropy(
 
     Raises ModelError if the shapes differ.
     """
-    if logits.shape != targets.shape:
-        raise ModelError(f"the model's outputs have shape {logits.shape} and the targets {targets.shape}")
+    targets = _like_outputs(targets, logits)
+    if weights is not None:
+        sides = zip(weights.shape[::-1], logits.shape[::-1], strict=False)
+        if weights.ndim > logits.ndim or any(own not in (1, wanted) for own, wanted in sides):
+            raise ModelError(f"weights of shape {weights.shape} cannot be broadcast to logits of shape {logits.shape}")
+        weights = weights.astype(logits.dtype)
     if check:
         check_binary(targets)
-    ones, zeros, num_labels = targets if weights is None else targets * weights, 1 - targets, logits.shape[1]
+    ones, zeros, num_labels = targets if weights is None else targets * weights, 1 - targets, _sample_size(logits)
     common = xp.log1p(xp.exp(-abs(logits)))
     losses = ones * (xp.maximum(-logits, 0) + common) + zeros * (xp.maximum(logits, 0) + common)
     gradient = ((xp.tanh(logits * 0.5) * 0.5 + 0.5) * (ones + zeros) - ones) / num_labels
     num_correct = as_scalar(((logits > 0) == (targets > 0.5)).sum())
     return as_scalar(losses.sum(dtype="float64")) / num_labels, gradient, num_correct / num_labels
+
+
+def _like_outputs(targets: Array, outputs: Array) -> Array:
+    """The targets with the dtype of the outputs, which their gradient must have. Raises ModelError."""
+    if outputs.shape != targets.shape:  # arithmetic would silently broadcast
+        raise ModelError(f"the model's outputs have shape {outputs.shape} and the targets {targets.shape}")
+    return targets.astype(outputs.dtype) if targets.dtype != outputs.dtype and outputs.dtype.kind == "f" else targets
 
 
 def check_binary(targets: Any) -> None:
@@ -224,7 +265,7 @@ def mean_squared_error(xp: ArrayModule, outputs: Array, targets: Array) -> tuple
 
     Args:
         xp: the module `numpy` or `cupy`.
-        outputs: the outputs of the model, with the shape (n, outputs). n may be 0.
+        outputs: the outputs of the model, with the shape (n, ...). n may be 0.
         targets: the true values, with the same shape.
 
     Returns:
@@ -238,10 +279,8 @@ def mean_squared_error(xp: ArrayModule, outputs: Array, targets: Array) -> tuple
         loss, gradient, _ = hpctrain.nn.mean_squared_error(np, outputs, targets)
         assert loss == 1 + 4 and gradient.tolist() == [[2], [4]]
     """
-    if outputs.shape != targets.shape:  # the subtraction would silently broadcast
-        raise ModelError(f"the model's outputs have shape {outputs.shape} and the targets {targets.shape}")
-    difference = outputs - targets
-    num_outputs = outputs.shape[1]
+    difference = outputs - _like_outputs(targets, outputs)
+    num_outputs = _sample_size(outputs)
     loss = as_scalar(xp.square(difference).sum(dtype="float64")) / num_outputs
     return loss, difference * (2 / num_outputs), None
 

@@ -6,6 +6,7 @@ Each function takes outputs and targets, and returns the sum of each metric as a
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import prod
 
 import torch
 
@@ -34,7 +35,7 @@ def binary_cross_entropy(
     outputs: torch.Tensor, targets: torch.Tensor, weights: torch.Tensor | None = None
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """`hpctrain.nn.loss.binary_cross_entropy`, without the gradient."""
-    logits, num_labels = outputs.reshape(targets.shape), targets.shape[1]
+    logits, num_labels = outputs.reshape(targets.shape), prod(targets.shape[1:])
     summed = torch.nn.functional.binary_cross_entropy_with_logits(logits, targets, reduction="sum", pos_weight=weights)
     return summed / num_labels, ((logits.detach() > 0) == (targets > 0.5)).sum(dtype=torch.float64) / num_labels
 

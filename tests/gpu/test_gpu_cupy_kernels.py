@@ -15,6 +15,7 @@ from hpctrain.nn.activation import GELU, ReLU, Sigmoid, Tanh
 from hpctrain.nn.attention import CausalAttention
 from hpctrain.nn.conv import Conv2d
 from hpctrain.nn.dropout import Dropout, MaskingNoise, key_dropout
+from hpctrain.nn.embedding import Embedding
 from hpctrain.nn.image_norm import ImageNorm, image_mean
 from hpctrain.nn.layer_norm import LayerNorm, sums_for_weights
 from hpctrain.nn.linear import Linear
@@ -162,9 +163,26 @@ def test_cross_entropy(cupy_library, smoothing, dtype):
         check(cupy_library.cupy, partial(compute, rows, scale), dtype, kind)
 
 
-def test_a_class_that_there_is_not_gives_no_number(cupy_library):
+@pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.parametrize("num_tokens", [5, 600])
+def test_an_embedding(cupy_library, num_tokens, dtype):
+    def compute(xp):
+        layer, samples = Embedding(xp, num_tokens, 3, dtype), 0 if kind == "empty" else 5
+        tokens = np.random.default_rng(1).choice([0, 1, 3, num_tokens - 1], (samples, 7))
+        output = layer.forward(xp.asarray(tokens))
+        for seed in range(2):
+            layer.backward(numbers(xp, kind, output.shape, dtype, seed))
+        return (layer.weight.gradient,)
+
+    for kind in KINDS[:-1]:
+        check(cupy_library.cupy, compute, dtype, kind)
+
+
+@pytest.mark.parametrize("is_weighted", [False, True])
+def test_a_class_that_there_is_not_gives_no_number(cupy_library, is_weighted):
     cupy = cupy_library.cupy
-    loss, gradient, _ = cross_entropy(cupy, cupy.ones((2, 3), "float32"), cupy.asarray([0, 3]))
+    weights = cupy.ones(3, "float32") if is_weighted else None
+    loss, gradient, _ = cross_entropy(cupy, cupy.ones((2, 3), "float32"), cupy.asarray([0, 3]), weights=weights)
     assert np.isnan(loss)
     assert np.isnan(gradient.get()).tolist() == [[False] * 3, [True] * 3]
 

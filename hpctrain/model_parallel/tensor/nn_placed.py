@@ -25,7 +25,7 @@ from hpctrain.model_parallel.placements import Column, LayerPlacement, Row, by_l
 from hpctrain.model_parallel.tensor.nn_split_linear import SplitLinear
 from hpctrain.nn.activation import GELU, ReLU, Sigmoid, Tanh
 from hpctrain.nn.attention import CausalAttention
-from hpctrain.nn.dropout import Dropout
+from hpctrain.nn.dropout import Dropout, DropoutOfPart
 from hpctrain.nn.features import Features, after_attention, parameter_parts, require_features
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.module import Module
@@ -56,6 +56,7 @@ class PlacedLayers:
         self._placements = by_layer(placements, dict(_layers(model)))
         self.parts: dict[str, Parts] = {}
         self._changes: list[tuple[Change, Change]] = []  # functions that divide a layer, and that undo this
+        self._given_to_dropout: dict[tuple[Sequential, int], Features] = {}  # by its Sequential and position
         if self._walk(model, "", None) is not None:
             raise ModelError(
                 "placements: each rank only has some outputs of the model, but the loss needs all: end with "
@@ -104,10 +105,16 @@ class PlacedLayers:
                 raise ModelError(f'placements: the branch "{name}" returns divided activations: end it with row()')
         elif isinstance(layer, Sequential):
             return self._walk(layer, f"{name}.", given)
+        if isinstance(layer, Dropout) and self._given_to_dropout.setdefault((layers, position), given) != given:
+            raise ModelError(
+                f"{prefix}the Sequential around this Dropout stands at several places, whose activations are divided "
+                "differently: give each place a Sequential of its own"
+            )
         if given is None or isinstance(layer, (ReLU, GELU, Tanh, Sigmoid)):
             return given
         if isinstance(layer, Dropout):
-            self._set(layer, "number", given.number)
+            of_part = partial(layers.replace, position, DropoutOfPart(layer, given.number))
+            self._changes.append((of_part, partial(layers.replace, position, layer)))
             return given
         if isinstance(layer, CausalAttention):
             heads, size = {"heads": layer.heads, "kv_heads": layer.kv_heads}, self._axis.size

@@ -209,3 +209,24 @@ def test_what_cannot_be_cut_is_refused_and_stays_whole(group):
     assert model.forward(Y.astype("float32")).shape == Y.shape
     with pytest.raises(SettingsError, match="support only one of them"):
         hpctrain.distribute(model, optimizer, group=group, pipeline=2, tensor=2)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("mesh", ["1f1b", "zb_v", "tensor"])
+def test_one_dropout_at_several_places_has_the_masks_of_one_process(group, mesh):
+    def build():
+        dropout = nn.Dropout(np, 0.3, seed=0, name="shared")
+        layers = [dropout]
+        for inputs, outputs in (5, 12), (12, 6), *[(6, 6)] * 2 * group.size, (6, 3):
+            layers += [nn.Linear(np, inputs, outputs, "float64"), dropout]
+        model = nn.Sequential(layers)
+        nn.initialize(model, seed=0)
+        return model, optim.Adam(model.named_parameters(), lr=0.01)
+
+    if mesh == "tensor":
+        settings = {"tensor": group.size, "placements": {"1": hpctrain.column(), "3": hpctrain.row()}}
+    else:
+        settings = {"pipeline": group.size, "schedule": mesh, "micro_batches": 2 * group.size}
+    model, optimizer = hpctrain.distribute(*build(), group=group, **settings)
+    assert together(model, optimizer) == pytest.approx(alone(*build()), rel=1e-9)
+    hpctrain.close(model)

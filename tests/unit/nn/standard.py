@@ -131,6 +131,10 @@ def empty_like(array: Array, shape: tuple[int, ...]) -> Array:
     return Array(standard.empty(shape, dtype=array.its.dtype))
 
 
+def where(condition: Array, x: Any, y: Any) -> Array:
+    return Array(standard.where(condition.its, _plain(x), _plain(y)))
+
+
 def concatenate(arrays: Any, axis: int) -> Array:
     return Array(standard.concat([array.its for array in arrays], axis=axis))
 
@@ -154,6 +158,10 @@ def _function_with_out(name: str) -> Any:
 
 exp, log, sqrt, square, tanh = map(_function_with_out, ("exp", "log", "sqrt", "square", "tanh"))
 maximum, multiply, subtract, divide = map(_function_with_out, ("maximum", "multiply", "subtract", "divide"))
+
+
+add = _function_with_out("add")
+add.at = lambda *arrays: np.add.at(*(np.asarray(array.its) for array in arrays))
 
 
 def copyto(array: Array, value: float, where: Array) -> None:

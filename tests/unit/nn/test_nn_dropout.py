@@ -3,7 +3,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from hpctrain.errors import ModelError
+from hpctrain.model_parallel.pipeline.nn_shared_dropout import with_shared_dropout
 from hpctrain.nn.dropout import Dropout, key_dropout
+from hpctrain.nn.gradient_check import check_gradients
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.sequential import Sequential
 
@@ -73,3 +76,33 @@ def test_models_without_dropout_can_be_keyed() -> None:
     before = model.forward(x).copy()
     key_dropout(model, 0, IDS)
     np.testing.assert_array_equal(model.forward(x), before)
+
+
+def test_a_layer_at_two_places_draws_two_masks() -> None:
+    layer, once = keyed(), keyed().forward(X)
+    first, second = layer.forward(X), layer.forward(X)
+    np.testing.assert_array_equal(first, once)
+    assert abs((first == second).mean() - (0.3**2 + 0.7**2)) < 0.03
+    model = Sequential([layer, Sequential([layer])])
+    key_dropout(model, 0, IDS)
+    np.testing.assert_allclose(model.forward(X), first * second)
+    np.testing.assert_allclose(model.backward(X), first * second)
+    check_gradients(model, X[:3])
+
+
+@pytest.mark.parametrize("p", [-0.1, 1])
+def test_a_share_that_leaves_nothing_or_is_negative_is_refused(p: float) -> None:
+    with pytest.raises(ModelError, match="p must be at least 0 and below 1"):
+        Dropout(np, p, seed=0, name="dropout")
+
+
+def test_a_chunk_refuses_calls_that_a_later_chunk_cannot_count() -> None:
+    class Twice(Sequential):
+        def _forward(self, x: np.ndarray) -> tuple[np.ndarray, object]:
+            return super()._forward(super()._forward(x)[0])
+
+    layer = keyed()
+    blocks = [Twice([layer]), layer]
+    chunk = with_shared_dropout(Sequential(blocks[:1]), blocks, range(1))
+    with pytest.raises(ModelError, match=r"calls it 2 times, but modules\(\) yields it 1"):
+        chunk.forward(X)

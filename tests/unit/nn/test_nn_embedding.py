@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Callable
 
 import numpy as np
@@ -52,3 +53,14 @@ def test_a_token_that_is_none_is_refused(token: int) -> None:
     for layer in Embedding(np, 7, 5), SplitEmbedding(np, TensorAxis(), Part.of(7, 2, 0), 5):
         with pytest.raises(ModelError, match=f"0 to 6 got {token}"):
             layer.forward(np.array([[3, token]]))
+
+
+def test_the_backward_pass_needs_less_memory_than_the_table(random: np.random.Generator) -> None:
+    layer, tokens = Embedding(np, 30_000, 32), random.integers(30_000, size=(32, 64))
+    gradient = np.ones_like(layer.forward(tokens))
+    tracemalloc.start()
+    layer.backward(gradient)
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak < layer.weight.value.nbytes / 4
+    np.testing.assert_array_equal(layer.weight.gradient[:, -1], np.bincount(tokens.ravel(), minlength=30_000))

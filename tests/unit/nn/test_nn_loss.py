@@ -50,22 +50,24 @@ def test_cross_entropy_of_positions_equals_torchs_mean(random: np.random.Generat
     assert correct == pytest.approx((logits.argmax(axis=2) == targets).mean(axis=1).sum(), rel=1e-12)
 
 
+@pytest.mark.parametrize("is_weighted", [False, True])
 @pytest.mark.parametrize(("samples", "size", "smoothing"), [(13, 2, 0.0), (13, 3, 0.2), (0, 2, 0.0)])
 def test_logits_in_parts_have_the_same_loss(
-    random: np.random.Generator, samples: int, size: int, smoothing: float
+    random: np.random.Generator, samples: int, size: int, smoothing: float, is_weighted: bool
 ) -> None:
     """Also where two classes are the largest, on two ranks, and where one is far above all others."""
-    logits, targets = 5 * random.standard_normal((samples, 4, 7)), random.integers(0, 7, (samples, 4))
+    logits, targets = 5 * random.standard_normal((samples, 4, 7)), random.integers(-2, 7, (samples, 4))
     logits[:1, 0], logits[1:2, 0, 6] = 1.0, 1e4
     targets[:1, 0] = 0
-    loss, gradient, correct = cross_entropy(np, logits, targets, smoothing)
+    weights = random.random(7) if is_weighted else None
+    loss, gradient, correct = cross_entropy(np, logits, targets, smoothing, weights)
     told: list[np.ndarray] = []
 
     def compute(rank: int, all_reduce: Callable[[np.ndarray], np.ndarray]) -> tuple[float, np.ndarray, float]:
         own = blocks(7, size)[rank]
         part = logits[..., own.start : own.stop]
         classes = SplitClasses(TensorAxis(rank, size, all_reduce), range(7)[own], 7)
-        return split_cross_entropy(np, part, targets, classes, smoothing)
+        return split_cross_entropy(np, part, targets, classes, smoothing, weights)
 
     for rank in range(size):
         compute(rank, lambda its: told.append(its) or its)
@@ -133,3 +135,23 @@ def test_a_reconstruction_error_is_a_share_of_the_length() -> None:
     loss, gradient, error = reconstruction(np, outputs, targets)
     assert (loss, error) == (pytest.approx((1 + 0.25) / 2), pytest.approx(1 / 5 + 0.5))
     np.testing.assert_array_equal(gradient, outputs - targets)
+
+
+@pytest.mark.parametrize("weights", [None, np.array([0.5, 1, 2])])
+@pytest.mark.parametrize("smoothing", [0.0, 0.2])
+def test_a_negative_label_is_left_out(random: np.random.Generator, smoothing: float, weights: np.ndarray) -> None:
+    logits, targets = random.standard_normal((6, 3)), np.array([0, -1, 2, -100, 1, -3])
+    logits[1], logits[3] = (0, 0, 9), np.nan
+    loss, gradient, correct = cross_entropy(np, logits, targets, smoothing, weights)
+    expected = cross_entropy(np, logits[::2], targets[::2], smoothing, weights)
+    assert (loss, correct) == pytest.approx(expected[::2], rel=1e-12)
+    np.testing.assert_allclose(gradient[::2], expected[1], rtol=1e-12)
+    assert not gradient[1::2].any()
+
+
+def test_a_label_beyond_the_classes_is_refused() -> None:
+    logits, targets = np.zeros((2, 3)), np.array([0, 3])
+    with pytest.raises(ModelError, match="got the target 3, but the model has outputs for the classes 0 to 2"):
+        cross_entropy(np, logits, targets)
+    with pytest.raises(ModelError, match="got the target 3"):
+        split_cross_entropy(np, logits[:, :2], targets, SplitClasses(TensorAxis(), range(2), 3))

@@ -37,6 +37,7 @@ add, subtract, multiply, divide = map(_ufunc, (np.add, np.subtract, np.multiply,
 maximum, minimum, square, sqrt = map(_ufunc, (np.maximum, np.minimum, np.square, np.sqrt))
 exp, log, log1p, tanh = map(_ufunc, (np.exp, np.log, np.log1p, np.tanh))
 isfinite, isnan, matmul = map(_ufunc, (np.isfinite, np.isnan, np.matmul))
+add.at = lambda a, indices, b=None: update(np.add.at, a, indices, b)
 
 
 def _new(values: np.ndarray) -> ndarray:

@@ -272,6 +272,7 @@ for _name in ("add", "sub", "mul", "truediv", "floordiv", "pow", "matmul", "and"
     setattr(ndarray, f"__{_name}__", _there)
     setattr(ndarray, f"__r{_name}__", _back)
     setattr(ndarray, f"__i{_name}__", _in_place(_function))
+ndarray.__mod__ = _operator(operator.mod)[0]
 for _name in ("eq", "ne", "lt", "le", "gt", "ge"):
     setattr(ndarray, f"__{_name}__", _operator(getattr(operator, _name))[0])
 ndarray.__neg__ = lambda self: launch(operator.neg, self)
