@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from math import pi, sqrt
 
+import numpy as np
+
+from hpctrain.arrays.cache_pieces import in_pieces
 from hpctrain.arrays.fused import Elementwise, fused
 from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 
@@ -49,7 +52,7 @@ class Tanh(Module):
 
 
 class Sigmoid(Module):
-    """The activation `1 / (1 + exp(-x))`, like torch.nn.Sigmoid. It does not overflow for any x.
+    """The activation `1 / (1 + exp(-x))`, like torch.nn.Sigmoid. It is finite for all numbers x.
 
     Args:
         xp: the module `numpy` or `cupy`.
@@ -102,6 +105,7 @@ def _relu(x: Array, *, xp: ArrayModule) -> Array:
 
 
 @fused(Elementwise("relu_backward", "T y, T gradient", "T before", "before = gradient * T(y > 0)"))
+@in_pieces()
 def _relu_backward(y: Array, gradient: Array) -> Array:
     return gradient * (y > 0)
 
@@ -112,16 +116,20 @@ def _tanh(x: Array, *, xp: ArrayModule) -> Array:
 
 
 @fused(Elementwise("tanh_backward", "T y, T gradient", "T before", "before = gradient * (1 - y * y)"))
+@in_pieces()
 def _tanh_backward(y: Array, gradient: Array) -> Array:
     return gradient * (1 - y * y)
 
 
-@fused(Elementwise("sigmoid", "T x", "T y", "y = tanh(x / 2) / 2 + T(0.5)"))
+@fused(Elementwise("sigmoid", "T x", "T y", "y = 1 / (1 + exp(-x))"))
+@in_pieces()
 def _sigmoid(x: Array, *, xp: ArrayModule) -> Array:
-    return xp.tanh(x * 0.5) * 0.5 + 0.5
+    with np.errstate(over="ignore"):  # 1 / inf is the right result
+        return 1 / (xp.exp(x * -1.0) + 1)
 
 
 @fused(Elementwise("sigmoid_backward", "T y, T gradient", "T before", "before = gradient * (y * (1 - y))"))
+@in_pieces()
 def _sigmoid_backward(y: Array, gradient: Array) -> Array:
     return gradient * (y * (1 - y))
 
@@ -134,6 +142,7 @@ def _sigmoid_backward(y: Array, gradient: Array) -> Array:
         f"{_GELU_CONSTANTS}; t = tanh((x * x * cubic + 1) * x * slope); y = (t + 1) * x / 2",
     )
 )
+@in_pieces()
 def _gelu(x: Array, *, xp: ArrayModule) -> tuple[Array, Array]:
     tanh = xp.tanh((x * x * GELU_CUBIC + 1) * x * GELU_SLOPE)
     return (tanh + 1) * x * 0.5, tanh
@@ -147,6 +156,7 @@ def _gelu(x: Array, *, xp: ArrayModule) -> tuple[Array, Array]:
         f"{_GELU_CONSTANTS}; before = gradient * (((1 - t * t) * ((x * x * 3 * cubic + 1) * slope) * x + t + 1) / 2)",
     )
 )
+@in_pieces()
 def _gelu_backward(x: Array, tanh: Array, gradient: Array) -> Array:
     slope = (x * x * (3 * GELU_CUBIC) + 1) * GELU_SLOPE
     return gradient * (((1 - tanh * tanh) * slope * x + tanh + 1) * 0.5)

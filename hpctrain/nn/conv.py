@@ -1,7 +1,8 @@
-"""The two-dimensional convolution, as one matrix product in each direction.
+"""The two-dimensional convolution, as a matrix product in each direction.
 
 Every window of the image becomes a column ("im2col": Chellapilla et al. 2006, "High performance convolutional neural
 networks for document processing"), and a matrix with one kernel per row is multiplied with all columns at once.
+For large images, the host does that in bands, and the backward pass makes the columns again.
 
 In memory samples are the last axis, whatever the shape says: channels, height, width, samples (the order of
 Krizhevsky's cuda-convnet). A row of windows is then one long contiguous run of numbers, also for the small images deep
@@ -11,10 +12,14 @@ arrays; element-wise layers and pooling keep the order, on CuPy by their fused k
 
 from __future__ import annotations
 
+from itertools import product
+
+from hpctrain.arrays.fused import fused
+from hpctrain.arrays.library import namespace_of
 from hpctrain.arrays.long_sums import sum_over
 from hpctrain.errors import ModelError
 from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
-from hpctrain.nn.patches import Canvas, num_windows, patches
+from hpctrain.nn.patches import Canvas, bands, num_windows, patches
 
 
 class Conv2d(Module):
@@ -72,34 +77,33 @@ class Conv2d(Module):
         samples, _, *image = self._checked_shape(x)
         height, width = (side + 2 * padding for side, padding in zip(image, self._paddings, strict=True))
         padded = Canvas(height, width, *self._paddings, step=1)
-        windows = patches(x.transpose(1, 2, 3, 0), padded, self._kernel_size, self._stride, xp=self._xp)
-        kernels = self.weight.value.reshape(len(self.weight.value), -1)
-        output = kernels @ windows
+        size, stride, kernels = self._kernel_size, self._stride, self.weight.value.reshape(len(self.weight.value), -1)
+        images = x.transpose(1, 2, 3, 0)
+        output, windows = _convolve(self._xp, kernels, images, padded, size, stride)
         if self.bias is not None:
             output += self.bias.value[:, None]
-        rows, columns = (num_windows(side, self._kernel_size, self._stride) for side in (height, width))
-        return output.reshape(len(kernels), rows, columns, samples).transpose(3, 0, 1, 2), (windows, x.shape)
+        rows, columns = num_windows(height, size, stride), num_windows(width, size, stride)
+        source = images if windows is None else None
+        return output.reshape(len(kernels), rows, columns, samples).transpose(3, 0, 1, 2), (windows, source, padded)
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array | None, Saved]:
-        windows, input_shape = saved
-        out_channels, in_channels, size, _ = self.weight.value.shape
-        flat = gradient.transpose(1, 2, 3, 0).reshape(out_channels, windows.shape[1])
-        kept = flat, windows
+        samples, out_channels, rows, columns = gradient.shape
+        flat = gradient.transpose(1, 2, 3, 0).reshape(out_channels, rows * columns * samples)
+        kept = flat, saved
         if not self.needs_input_gradient:
             return None, kept
-        # The gradient of the input is also a convolution: the output gradient, with zeros between its elements
-        # according to `stride`, is convolved with the kernels rotated by 180 degrees.
-        samples, _, height, width = input_shape
-        top, left = (size - 1 - padding for padding in self._paddings)
-        spread = Canvas(height + size - 1, width + size - 1, top, left, self._stride)
-        image = flat.reshape(out_channels, *gradient.shape[2:], samples)
-        kernels = self.weight.value[:, :, ::-1, ::-1].transpose(1, 0, 2, 3).reshape(in_channels, out_channels * size**2)
-        input_gradient = kernels @ patches(image, spread, size, 1, xp=self._xp)
-        return input_gradient.reshape(in_channels, height, width, samples).transpose(3, 0, 1, 2), kept
+        images, padded = flat.reshape(out_channels, rows, columns, samples), saved[2]
+        transpose = _by_convolution if self._stride == 1 else _strided_transpose
+        return transpose(images, self.weight.value, padded, self._stride, xp=self._xp).transpose(3, 0, 1, 2), kept
 
     def _backward_weight(self, kept: Saved) -> None:
-        flat, windows = kept
-        self.weight.gradient += (flat @ windows.T).reshape(self.weight.gradient.shape)
+        flat, (windows, images, padded) = kept
+        if windows is None:
+            in_bands = patches(images, padded, self._kernel_size, self._stride, xp=self._xp)
+        else:
+            in_bands = [(slice(None), windows)]
+        for part, band in in_bands:
+            self.weight.gradient += (flat[:, part] @ band.T).reshape(self.weight.gradient.shape)
         if self.bias is not None:
             self.bias.gradient += sum_over(flat, (1,))
 
@@ -117,3 +121,48 @@ class Conv2d(Module):
             )
         samples, channels, height, width = x.shape
         return samples, channels, height, width
+
+
+def _convolve(
+    xp: ArrayModule, kernels: Array, images: Array, canvas: Canvas, size: int, stride: int
+) -> tuple[Array, Array | None]:
+    """The product of the kernels with the `patches`, and the patches too if they are a single band."""
+    length = num_windows(canvas.height, size, stride) * num_windows(canvas.width, size, stride) * images.shape[3]
+    output = None
+    for part, band in patches(images, canvas, size, stride, xp=xp):
+        if band.shape[1] == length:
+            return kernels @ band, band
+        if output is None:
+            output = xp.empty((len(kernels), length), xp.result_type(kernels.dtype, band.dtype))
+        xp.matmul(kernels, band, out=output[:, part])
+    return output, None
+
+
+def _by_convolution(gradient: Array, weight: Array, padded: Canvas, stride: int, *, xp: ArrayModule) -> Array:
+    """The gradient of the input, which lay on the canvas `padded`. Samples are the last axis of both gradients.
+
+    It is also a convolution: the gradient of the output, with zeros between its elements according to `stride`, is
+    convolved with the kernels rotated by 180 degrees.
+    """
+    out_channels, in_channels, size, _ = weight.shape
+    height, width = padded.height - 2 * padded.top, padded.width - 2 * padded.left
+    spread = Canvas(height + size - 1, width + size - 1, size - 1 - padded.top, size - 1 - padded.left, stride)
+    kernels = weight[:, :, ::-1, ::-1].transpose(1, 0, 2, 3).reshape(in_channels, out_channels * size**2)
+    return _convolve(xp, kernels, gradient, spread, size, 1)[0].reshape(in_channels, height, width, gradient.shape[3])
+
+
+@fused(lambda gradient, *others: _by_convolution(gradient, *others, xp=namespace_of(gradient)))
+def _strided_transpose(gradient: Array, weight: Array, padded: Canvas, stride: int, *, xp: ArrayModule) -> Array:
+    """The same by adding the gradient of each window to its place ("col2im"), which multiplies no zeros."""
+    out_channels, in_channels, size, _ = weight.shape
+    _, rows, columns, samples = gradient.shape
+    kernels = weight.reshape(out_channels, in_channels * size**2).T
+    total = xp.zeros((in_channels, padded.height, padded.width, samples), xp.result_type(weight.dtype, gradient.dtype))
+    for band in bands(rows, len(kernels) * columns * samples * gradient.dtype.itemsize):
+        num_rows = band.stop - band.start
+        windows = kernels @ gradient[:, band].reshape(out_channels, num_rows * columns * samples)
+        windows = windows.reshape(in_channels, size, size, num_rows, columns, samples)
+        for down, across in product(range(size), repeat=2):
+            own_rows = slice(band.start * stride + down, (band.stop - 1) * stride + down + 1, stride)
+            total[:, own_rows, across : across + (columns - 1) * stride + 1 : stride] += windows[:, down, across]
+    return total[:, padded.top : padded.height - padded.top, padded.left : padded.width - padded.left]

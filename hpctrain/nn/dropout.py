@@ -26,6 +26,7 @@ from hpctrain.arrays.keyed_random import (
 from hpctrain.arrays.library import package_of
 from hpctrain.errors import ModelError
 from hpctrain.nn.module import Array, ArrayModule, Module, Saved
+from hpctrain.nn.wrong_shape import wrong_shape
 
 
 class Dropout(Module):
@@ -86,6 +87,8 @@ class Dropout(Module):
         self.num_calls += 1
         if self.p <= 0 or self._scale is None:
             return x, None
+        if not x.ndim:
+            raise wrong_shape(self, x, "samples", "...")
         if self._ids is None or len(self._ids) != len(x):
             known = "none" if self._ids is None else str(len(self._ids))
             raise ValueError(f"dropout got {len(x)} samples, but has the ids of {known}: call key_dropout first")

@@ -11,6 +11,7 @@ from hpctrain.layout.parts import Part
 from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
 from hpctrain.nn.table_rows import add_to_rows
 from hpctrain.nn.tensor_axis import Change, TensorAxis, keep
+from hpctrain.nn.wrong_shape import wrong_shape
 
 
 class Embedding(Module):
@@ -122,6 +123,9 @@ class Positions(Module):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """(n, positions, width), of at most `length` positions."""
+        length, width = self.weight.value.shape
+        if x.ndim != 3 or x.shape[1] > length - self._first or x.shape[2] != width:
+            raise wrong_shape(self, x, "samples", f"at most {length - self._first} positions", width)
         return x + self.weight.value[self._first : self._first + x.shape[1]], None
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from hpctrain.arrays.cache_pieces import pieces
 from hpctrain.arrays.fused import Elementwise, Reduction, fused
 from hpctrain.arrays.long_sums import FOR_TERMS, sums_in_stages
 from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.wrong_shape import wrong_shape
 
 EPS = 1e-5
 """Added to the variance, as in torch."""
@@ -31,14 +33,15 @@ class LayerNorm(Module):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """Any shape (..., width)."""
+        if x.shape[-1:] != self.weight.value.shape:
+            raise wrong_shape(self, x, "...", len(self.weight.value))
         output, normal, scale = _layer_norm(x, self.weight.value, self.bias.value, xp=self._xp)
         return output, (normal, scale)
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
         normal, scale = saved
-        leading = tuple(range(gradient.ndim - 1))
-        sums = sums_for_weights(gradient, normal, leading)  # far smaller than their input
-        return _layer_norm_backward(gradient, self.weight.value, normal, scale), sums
+        input_gradient, *sums = _layer_norm_backward(gradient, self.weight.value, normal, scale, xp=self._xp)
+        return input_gradient, sums  # far smaller than the arrays that they come from
 
     def _backward_weight(self, kept: Saved) -> None:
         of_weight, of_bias = kept
@@ -82,11 +85,18 @@ def _layer_norm_kernels(x: Array, weight: Array, bias: Array) -> tuple[Array, Ar
 @fused(_layer_norm_kernels)
 def _layer_norm(x: Array, weight: Array, bias: Array, *, xp: ArrayModule) -> tuple[Array, Array, Array]:
     """The output, the vectors with mean 0 and variance 1, and the factor that gave these."""
-    centred = x - x.mean(axis=-1, keepdims=True)
-    variance = (centred * centred).mean(axis=-1, keepdims=True)
-    scale = 1 / xp.sqrt(variance + EPS)
-    normal = centred * scale
-    return normal * weight + bias, normal, scale
+    width = x.shape[-1]
+    rows, ones = x.reshape(-1, width), xp.ones(width, weight.dtype)
+    dtype = xp.result_type(x.dtype, weight.dtype)
+    output, normal, scale = xp.empty(rows.shape, dtype), xp.empty(rows.shape, dtype), xp.empty((len(rows), 1), dtype)
+    # Sums are matrix products, which are several times faster than NumPy's sums.
+    for index in pieces(rows, (0,)):
+        centred = xp.subtract(rows[index], (rows[index] @ ones)[:, None] / width, out=normal[index])
+        squares = (centred[:, None] @ centred[:, :, None])[:, 0]
+        centred *= xp.divide(1.0, xp.sqrt(squares / width + EPS), out=scale[index])
+        scaled = xp.multiply(centred, weight, out=output[index])
+        scaled += bias
+    return output.reshape(x.shape), normal.reshape(x.shape), scale.reshape(*x.shape[:-1], 1)
 
 
 _SUMS = Elementwise(
@@ -126,13 +136,29 @@ _BEFORE = Elementwise(
 )
 
 
-def _backward_kernels(gradient: Array, weight: Array, normal: Array, scale: Array) -> Array:
-    return _BEFORE(gradient, weight, normal, scale, *_COMPONENTS(gradient, weight, normal, float(gradient.shape[-1])))
+def _backward_kernels(gradient: Array, weight: Array, normal: Array, scale: Array) -> tuple[Array, Array, Array]:
+    sums = sums_for_weights(gradient, normal, tuple(range(gradient.ndim - 1)))
+    components = _COMPONENTS(gradient, weight, normal, float(gradient.shape[-1]))
+    return _BEFORE(gradient, weight, normal, scale, *components), *sums
 
 
 @fused(_backward_kernels)
-def _layer_norm_backward(gradient: Array, weight: Array, normal: Array, scale: Array) -> Array:
-    # The output does not depend on mean and scale of the input, so these components are removed from the gradient.
-    inner = gradient * weight
-    stretch = (inner * normal).mean(axis=-1, keepdims=True)
-    return (inner - inner.mean(axis=-1, keepdims=True) - normal * stretch) * scale
+def _layer_norm_backward(
+    gradient: Array, weight: Array, normal: Array, scale: Array, *, xp: ArrayModule
+) -> tuple[Array, Array, Array]:
+    """The gradients of the input, of the weight and of the bias."""
+    width = len(weight)
+    rows, normal, scale = gradient.reshape(-1, width), normal.reshape(-1, width), scale.reshape(-1, 1)
+    before = xp.empty(rows.shape, xp.result_type(rows.dtype, normal.dtype))
+    of_weight, of_bias, shares = xp.zeros(width, before.dtype), xp.zeros(width, before.dtype), weight / width
+    for index in pieces(rows, (0,)):
+        piece = rows[index]
+        products, ones = piece * normal[index], xp.ones(len(piece), piece.dtype)
+        of_weight += ones @ products
+        of_bias += ones @ piece
+        # The output does not depend on mean and scale of the input, so these components are removed from the gradient.
+        inner = xp.multiply(piece, weight, out=before[index])
+        inner -= (piece @ shares)[:, None]
+        inner -= xp.multiply(normal[index], (products @ shares)[:, None], out=products)
+        inner *= scale[index]
+    return before.reshape(gradient.shape), of_weight, of_bias

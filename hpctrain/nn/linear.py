@@ -36,7 +36,7 @@ class Linear(Module):
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """From (n, ..., in_features) to (n, ..., out_features)."""
         out_features, in_features = self.weight.value.shape
-        if x.shape[-1] != in_features:
+        if x.shape[-1:] != (in_features,):
             raise ModelError(
                 f"a Linear layer from {in_features} to {out_features} features got inputs of shape {x.shape}: their "
                 f"last axis must have {in_features}; for images, put a Flatten() before it"

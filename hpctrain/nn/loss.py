@@ -9,6 +9,7 @@ from inspect import unwrap
 from math import prod
 from typing import Any, ParamSpec
 
+from hpctrain.arrays.cache_pieces import pieces
 from hpctrain.arrays.host_transfers import as_scalar
 from hpctrain.arrays.library import gpu_arrays_of
 from hpctrain.arrays.long_sums import sum_over
@@ -192,12 +193,12 @@ def split_cross_entropy(
     maxima, sums, of_target, first = statistics.reshape(len(logits), classes.axis.size, 4).transpose(2, 0, 1)
     maximum = maxima.max(axis=1)
     totals = (sums * xp.exp(maxima - maximum[:, None])).sum(axis=1)
-    losses = xp.where(targets < 0, 0.0, mass * (xp.log(totals) + maximum) - of_target.sum(axis=1))
+    losses = mass * (xp.log(totals) + maximum) - of_target.sum(axis=1)
     gradient *= (xp.exp(largest - maximum) * mass / totals / positions).astype(gradient.dtype)[:, None]
     gradient[rows, places] -= share / positions
     if label_smoothing:
         gradient -= spread / positions
-    zero_unlabelled(xp, gradient, targets)
+    zero_unlabelled(xp, losses, gradient, targets)
     num_correct = as_scalar((first[rows, maxima.argmax(axis=1)] == targets).sum())
     return as_scalar(losses.sum()) / positions, gradient.reshape(shape), num_correct / positions
 
@@ -230,22 +231,33 @@ def binary_cross_entropy(
         sides = zip(weights.shape[::-1], logits.shape[::-1], strict=False)
         if weights.ndim > logits.ndim or any(own not in (1, wanted) for own, wanted in sides):
             raise ModelError(f"weights of shape {weights.shape} cannot be broadcast to logits of shape {logits.shape}")
-        weights = weights.astype(logits.dtype)
+        weights = xp.broadcast_to(weights.astype(logits.dtype), logits.shape)
     if check:
         check_binary(targets)
-    ones, zeros, num_labels = targets if weights is None else targets * weights, 1 - targets, _sample_size(logits)
-    common = xp.log1p(xp.exp(-abs(logits)))
-    losses = ones * (xp.maximum(-logits, 0) + common) + zeros * (xp.maximum(logits, 0) + common)
-    gradient = ((xp.tanh(logits * 0.5) * 0.5 + 0.5) * (ones + zeros) - ones) / num_labels
-    num_correct = as_scalar(((logits > 0) == (targets > 0.5)).sum())
-    return as_scalar(losses.sum(dtype="float64")) / num_labels, gradient, num_correct / num_labels
+    num_labels, gradient = _sample_size(logits), xp.empty(logits.shape, logits.dtype)
+    total = num_correct = 0.0
+    for index in pieces(logits):
+        x, wanted = logits[index], targets[index]
+        ones, zeros = wanted if weights is None else wanted * weights[index], 1 - wanted
+        both, is_positive, small = ones + zeros, x > 0, xp.exp(-abs(x))
+        divisor = small + 1
+        # log1p(small), which NumPy computes many times slower. The second term undoes the rounding of the divisor.
+        common = xp.log(divisor) + (small - (divisor - 1)) / divisor
+        above = xp.maximum(x, 0)
+        total += as_scalar((ones * (above - x) + zeros * above + both * common).sum(dtype="float64"))
+        sigmoid = xp.maximum(small, is_positive) / divisor
+        gradient[index] = (sigmoid * both - ones) / num_labels
+        num_correct += as_scalar((is_positive == (wanted > 0.5)).sum())
+    return total / num_labels, gradient, num_correct / num_labels
 
 
 def _like_outputs(targets: Array, outputs: Array) -> Array:
     """The targets with the dtype of the outputs, which their gradient must have. Raises ModelError."""
     if outputs.shape != targets.shape:  # arithmetic would silently broadcast
         raise ModelError(f"the model's outputs have shape {outputs.shape} and the targets {targets.shape}")
-    return targets.astype(outputs.dtype) if targets.dtype != outputs.dtype and outputs.dtype.kind == "f" else targets
+    if outputs.dtype.kind != "f":
+        raise ModelError(f'the outputs are {outputs.dtype}, but a loss needs real numbers: use astype("float32")')
+    return targets if targets.dtype == outputs.dtype else targets.astype(outputs.dtype)
 
 
 def check_binary(targets: Any) -> None:
@@ -281,8 +293,11 @@ def mean_squared_error(xp: ArrayModule, outputs: Array, targets: Array) -> tuple
     """
     difference = outputs - _like_outputs(targets, outputs)
     num_outputs = _sample_size(outputs)
-    loss = as_scalar(xp.square(difference).sum(dtype="float64")) / num_outputs
-    return loss, difference * (2 / num_outputs), None
+    loss = 0.0
+    for index in pieces(difference):
+        loss += as_scalar(xp.square(difference[index]).sum(dtype="float64"))
+    difference *= 2 / num_outputs
+    return loss / num_outputs, difference, None
 
 
 @_with_floats

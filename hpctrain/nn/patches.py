@@ -1,12 +1,18 @@
-"""The windows of images as the columns of a matrix, for `conv.py`. Images are (channels, height, width, samples)."""
+"""The windows of images as the columns of a matrix, for `conv.py`. Images are (channels, height, width, samples).
+
+The matrix has each pixel once for each element of a kernel. So the host makes a large one in bands of rows of windows.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from hpctrain.arrays.fused import Elementwise, fused
 from hpctrain.arrays.library import namespace_of
 from hpctrain.nn.module import Array, ArrayModule
+
+_BAND_BYTES = 2**22
 
 
 class Canvas(NamedTuple):
@@ -40,17 +46,20 @@ _PATCHES = Elementwise(
 )
 
 
-def _kernel(image: Array, canvas: Canvas, size: int, stride: int) -> Array:
+def _kernel(image: Array, canvas: Canvas, size: int, stride: int) -> list[tuple[slice, Array]]:
     rows, columns = num_windows(canvas.height, size, stride), num_windows(canvas.width, size, stride)
     taps, samples = len(image) * size**2, image.shape[3]
     output = namespace_of(image).empty((taps * rows * columns, samples), image.dtype)
     kernel = _PATCHES.kernel(PLACES=len(output), ROWS=rows, COLUMNS=columns, SIZE=size, STRIDE=stride, STEP=canvas.step)
-    return kernel(image, canvas.top, canvas.left, output).reshape(taps, rows * columns * samples)
+    return [(slice(None), kernel(image, canvas.top, canvas.left, output).reshape(taps, rows * columns * samples))]
 
 
 @fused(_kernel)
-def patches(image: Array, canvas: Canvas, size: int, stride: int, *, xp: ArrayModule) -> Array:
-    """All windows of the canvas with the image on it, as (channels * size**2, windows * samples)."""
+def patches(image: Array, canvas: Canvas, size: int, stride: int, *, xp: ArrayModule) -> Iterable[tuple[slice, Array]]:
+    """All windows of the canvas with the image on it, as a matrix (channels * size**2, windows * samples).
+
+    Yields its bands, each with the slice of its columns.
+    """
     channels, image_height, image_width, samples = image.shape
     height, width, top, left, step = canvas
     padded = xp.zeros((channels, height, width, samples), image.dtype)
@@ -62,4 +71,13 @@ def patches(image: Array, canvas: Canvas, size: int, stride: int, *, xp: ArrayMo
         (channels, size, size, rows, columns, samples),
         (plane, row, pixel, row * stride, pixel * stride, sample),
     )
-    return windows.reshape(channels * size**2, rows * columns * samples)
+    taps, row_length = channels * size**2, columns * samples
+    for band in bands(rows, taps * row_length * image.dtype.itemsize):
+        part = slice(band.start * row_length, band.stop * row_length)
+        yield part, windows[:, :, :, band].reshape(taps, part.stop - part.start)
+
+
+def bands(rows: int, row_bytes: int) -> list[slice]:
+    """Divides the rows of windows."""
+    step = max(_BAND_BYTES // max(row_bytes, 1), 1)
+    return [slice(start, min(start + step, rows)) for start in range(0, rows, step)]

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import reduce
+from operator import add
+
+from hpctrain.arrays.cache_pieces import in_pieces, pieces
 from hpctrain.arrays.fused import Elementwise, fused
 from hpctrain.arrays.library import namespace_of
 from hpctrain.errors import ModelError
 from hpctrain.nn.module import Array, ArrayModule, Module, Saved
+from hpctrain.nn.wrong_shape import wrong_shape
 
 
 class MaxPool2d(Module):
@@ -26,6 +32,7 @@ class MaxPool2d(Module):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """From (n, channels, H, W) to (n, channels, H // kernel_size, W // kernel_size). Raises ModelError if empty."""
+        _check_images(self, x, self._kernel_size)
         output = _max_pool(x, self._kernel_size, xp=self._xp)
         return output, (x, output)
 
@@ -51,18 +58,15 @@ class AvgPool2d(Module):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """From (n, channels, H, W) to (n, channels, H // kernel_size, W // kernel_size). Raises ModelError if empty."""
-        first, *others = _cells(x, self._kernel_size)
-        output = first.copy(order="K")
-        for cell in others:
-            output += cell
-        output *= 1 / self._kernel_size**2
+        _check_images(self, x, self._kernel_size)
+        output = _reduce_cells(x, self._kernel_size, add) * (1 / self._kernel_size**2)
         return output, x
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
-        input_gradient = self._xp.zeros_like(saved)
-        share = gradient * (1 / self._kernel_size**2)
-        for cell in _cells(input_gradient, self._kernel_size):
-            cell[...] = share
+        size = self._kernel_size
+        input_gradient = _new_images(saved, size, self._xp)
+        for index in pieces(input_gradient, _IMAGES):
+            _fill_cells(input_gradient[index], gradient[index] * (1 / size**2), size)
         return input_gradient, None
 
 
@@ -82,23 +86,55 @@ class Upsample2d(Module):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """From (n, channels, H, W) to (n, channels, H * factor, W * factor)."""
+        if x.ndim != 4:
+            raise wrong_shape(self, x, "samples", "channels", "height", "width")
         samples, channels, height, width = x.shape
         size = self._factor
         # in the memory order of convolutions
-        cells = self._xp.zeros((channels, height, size, width, size, samples), x.dtype)
-        cells[...] = x.transpose(1, 2, 3, 0)[:, :, None, :, None]
-        return cells.reshape(channels, height * size, width * size, samples).transpose(3, 0, 1, 2), None
+        output = self._xp.empty((channels, height * size, width * size, samples), x.dtype).transpose(3, 0, 1, 2)
+        for index in pieces(output, _IMAGES):
+            _fill_cells(output[index], x[index], size)
+        return output, None
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
-        first, *others = _cells(gradient, self._factor)
-        return sum(others, first), None
+        return _reduce_cells(gradient, self._factor, add), None
+
+
+_IMAGES = (0, 1)  # the axes along which images are independent
+
+
+def _check_images(layer: Module, x: Array, least: int) -> None:
+    if x.ndim != 4:
+        raise wrong_shape(layer, x, "samples", "channels", "height", "width")
+    if min(x.shape[2:]) < least:
+        raise ModelError(f"a pool of {least} by {least} got images of {x.shape[2]} by {x.shape[3]}")
+
+
+@in_pieces(_IMAGES)
+def _reduce_cells(images: Array, size: int, combine: Callable[[Array, Array], Array]) -> Array:
+    """One number for each cell. Rows come first, because they are long runs in memory."""
+    height, width = (side // size * size for side in images.shape[2:])
+    rows = reduce(combine, [images[:, :, row:height:size] for row in range(size)])
+    return reduce(combine, [rows[:, :, :, column:width:size] for column in range(size)])
+
+
+def _fill_cells(images: Array, values: Array, size: int) -> None:
+    """Set all elements of each cell to its value."""
+    height, width = (side * size for side in values.shape[2:])
+    for column in range(size):
+        images[:, :, :height:size, column:width:size] = values
+    for row in range(1, size):
+        images[:, :, row:height:size] = images[:, :, :height:size]
+
+
+def _new_images(like: Array, size: int, xp: ArrayModule) -> Array:
+    """An array whose cells the caller fills. Rows and columns outside the cells are 0."""
+    return xp.zeros_like(like) if like.shape[2] % size or like.shape[3] % size else xp.empty_like(like)
 
 
 def _cells(images: Array, size: int) -> list[Array]:
     """Views of (n, channels, H, W): the first elements of all cells, the second ones, and so on, row by row."""
     height, width = (side // size * size for side in images.shape[2:])
-    if not height or not width:
-        raise ModelError(f"a pool of {size} by {size} got images of {images.shape[2]} by {images.shape[3]}")
     return [images[:, :, row:height:size, column:width:size] for row in range(size) for column in range(size)]
 
 
@@ -152,18 +188,17 @@ def _on_images(kernel: Elementwise, inputs: list[Array], shape: tuple[int, ...],
 
 @fused(lambda x, size: _on_images(_MAX_POOL, [x], _cells(x, size)[0].shape, size))
 def _max_pool(x: Array, size: int, *, xp: ArrayModule) -> Array:
-    first, *others = _cells(x, size)
-    output = first.copy(order="K")
-    for cell in others:
-        xp.maximum(output, cell, out=output)
-    return output
+    return _reduce_cells(x, size, xp.maximum)
 
 
 @fused(lambda x, output, gradient, size: _on_images(_MAX_POOL_BACKWARD, [x, output, gradient], x.shape, size))
 def _max_pool_backward(x: Array, output: Array, gradient: Array, size: int, *, xp: ArrayModule) -> Array:
-    input_gradient = xp.zeros_like(x)
-    left = gradient  # gradient not yet assigned to an earlier element of the cell
-    for values, taken in zip(_cells(x, size), _cells(input_gradient, size), strict=True):
-        xp.multiply(left, values == output, out=taken)
-        left = left - taken
+    input_gradient = _new_images(x, size, xp)
+    for index in pieces(x, _IMAGES):
+        largest, left = output[index], gradient[index]  # the gradient that no earlier element of the cell has taken
+        for values, into in zip(_cells(x[index], size), _cells(input_gradient[index], size), strict=True):
+            taken = (values == largest).astype(left.dtype)
+            taken *= left
+            left = left - taken
+            into[...] = taken
     return input_gradient

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from hpctrain.arrays.long_sums import sum_over
 from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
+from hpctrain.nn.wrong_shape import wrong_shape
 
 
 class Recurrent(Module):
@@ -34,7 +35,10 @@ class Recurrent(Module):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """See the class."""
-        samples, positions, in_features = x.shape
+        in_features = self._of_input.value.shape[1]
+        if x.ndim != 3 or not x.shape[1] or x.shape[2] != in_features:
+            raise wrong_shape(self, x, "samples", "at least 1 position", in_features)
+        samples, positions, _ = x.shape
         inputs = x.swapaxes(0, 1).reshape(positions * samples, in_features)
         sums = inputs @ self._of_input.value.T + (self._biases[0].value + self._biases[1].value)
         hidden = self._xp.zeros((samples, self._width), self._dtype)

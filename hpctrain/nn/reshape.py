@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import prod
 
 from hpctrain.nn.module import Array, ArrayModule, Module, Saved
+from hpctrain.nn.wrong_shape import wrong_shape
 
 
 class Reshape(Module):
@@ -20,6 +21,11 @@ class Reshape(Module):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """From (n, ...) to (n, *sample_shape)."""
+        size, given = prod(x.shape[1:]), abs(prod(self._sample_shape))
+        if x.ndim and -1 in self._sample_shape and given and not size % given:  # NumPy cannot infer it without samples
+            return x.reshape(len(x), *(size // given if side == -1 else side for side in self._sample_shape)), x.shape
+        if not x.ndim or size != given:
+            raise wrong_shape(self, x, "samples", f"axes with the elements of {self._sample_shape}")
         return x.reshape(len(x), *self._sample_shape), x.shape
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
@@ -52,6 +58,8 @@ class LastPosition(Module):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """From (n, positions, width) to (n, width)."""
+        if x.ndim < 2 or not x.shape[1]:
+            raise wrong_shape(self, x, "samples", "at least 1 position", "...")
         return x[:, -1], x
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
 
 from hpctrain.arrays.fused import add
+from hpctrain.errors import ModelError
 from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 from hpctrain.nn.sequential import Sequential
 
@@ -29,6 +30,8 @@ class Residual(Sequential):
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """Any shape that the branch does not change."""
         inner, saved = super()._forward(x)
+        if inner.shape != x.shape:  # the sum would silently broadcast
+            raise ModelError(f"the layers of a Residual turn the shape {x.shape} into {inner.shape}, but must keep it")
         return add(x, inner), saved
 
     def _backward(self, gradient: Array, saved: Saved) -> Array | None:

@@ -48,17 +48,17 @@ def wanted_shares(
     not; what smoothing adds for each class, (classes,); and the sum of all factors of each row, (n,).
     """
     places = xp.where((targets >= 0) & (targets < classes), targets, 0)
-    weights = xp.zeros(classes, dtype) + 1 if weights is None else weights.astype(dtype)
+    weights = xp.ones(classes, dtype) if weights is None else weights.astype(dtype)
     of_target = xp.where(targets >= classes, nan, weights[places] * (1 - smoothing))
     spread = weights * (smoothing / classes)
     return places, of_target, spread, of_target + spread.sum()
 
 
-def zero_unlabelled(xp: ArrayModule, gradient: Array, targets: Array) -> None:
+def zero_unlabelled(xp: ArrayModule, losses: Array, gradient: Array, targets: Array) -> None:
     """Set the rows with a negative class to 0, even if they are not finite."""
     is_unlabelled = targets < 0
-    if gpu_arrays_of(targets) or int(is_unlabelled.sum()):
-        xp.copyto(gradient, 0.0, where=is_unlabelled[:, None])
+    xp.copyto(losses, 0.0, where=is_unlabelled)
+    xp.copyto(gradient, 0.0, where=is_unlabelled[:, None])
 
 
 def _formula(
@@ -72,19 +72,27 @@ def _formula(
     xp: ArrayModule,
 ) -> tuple[Array, Array]:
     rows, classes = xp.arange(len(logits)), logits.shape[1]
-    places, of_target, spread, mass = wanted_shares(xp, targets, classes, smoothing, weights, logits.dtype)
+    is_labelled = not gpu_arrays_of(targets) and not int((targets < 0).sum())  # a GPU is not asked, to save the wait
+    of_target: Array
+    spread: Array
+    mass: Array
+    if is_labelled and weights is None and not smoothing:  # the usual case, which small models must compute quickly
+        places, of_target, spread, mass = targets, 1.0, 0.0, 1.0
+    else:
+        places, of_target, spread, mass = wanted_shares(xp, targets, classes, smoothing, weights, logits.dtype)
     gradient = logits - logits[rows, best][:, None]  # exp of at most 0 cannot overflow
     wanted = of_target * gradient[rows, places]
     if smoothing:
         wanted += gradient @ spread
     xp.exp(gradient, out=gradient)
     totals = gradient.sum(axis=1)
-    losses = xp.where(targets < 0, 0.0, mass * xp.log(totals) - wanted)
+    losses = mass * xp.log(totals) - wanted
     gradient *= (mass / totals / positions)[:, None]
     gradient[rows, places] -= of_target / positions
     if smoothing:
         gradient -= spread / positions
-    zero_unlabelled(xp, gradient, targets)
+    if not is_labelled:
+        zero_unlabelled(xp, losses, gradient, targets)
     return losses, gradient
 
 

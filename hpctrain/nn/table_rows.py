@@ -4,6 +4,8 @@ bits. CuPy's `add.at` would add in a random order.
 
 from __future__ import annotations
 
+import numpy as np
+
 from hpctrain.arrays.fused import Elementwise, fused
 from hpctrain.arrays.library import namespace_of
 from hpctrain.nn.module import Array, ArrayModule
@@ -56,6 +58,8 @@ def add_to_rows(table: Array, rows: Array, vectors: Array, *, xp: ArrayModule) -
         xp.add.at(table, rows, vectors)
         return
     # NumPy's `add.at` is many times faster for single elements than for whole rows.
+    if isinstance(table, np.ndarray) and table.dtype == vectors.dtype == "float32" and table.shape[1] % 2 == 0:
+        table, vectors = table.view("complex64"), np.ascontiguousarray(vectors).view("complex64")  # half the indices
     width = table.shape[1]
     elements, columns, step = table.reshape(-1), xp.arange(width), max(_PIECE // max(width, 1), 1)
     for start in range(0, len(rows), step):

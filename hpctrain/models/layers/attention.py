@@ -18,7 +18,7 @@ from hpctrain.models.layers.spec import (
     Shape,
     TensorSplit,
 )
-from hpctrain.nn.attention import CausalAttention
+from hpctrain.nn.attention import GPU_BAND, CausalAttention
 from hpctrain.nn.features import Features, after_attention, require_features
 from hpctrain.nn.module import Module
 from hpctrain.nn.residual import SideBySide
@@ -119,7 +119,8 @@ class CausalAttentionSpec(LayerSpec):
         return 2 * shape[0] * prod(self.size(shape, True)[0])  # by convention also the masked half
 
     def size(self, shape: Shape, is_torch: bool) -> tuple[Shape, int]:
-        pairs = 0 if is_torch else self.heads * shape[0] ** 2  # `nn.attention` keeps the weights of all pairs
+        # `nn.attention` keeps the weights of one band of queries.
+        pairs = 0 if is_torch else self.heads * shape[0] * min(shape[0], GPU_BAND)
         return (shape[0], shape[1] // (self.heads + 2 * self.kv_heads) * self.heads), prod(shape) + pairs
 
     def split_tensor(self, split: TensorSplit) -> tuple[LayerSpec, Features]:

@@ -72,7 +72,7 @@ class ConvSpec(LayerSpec):
         return prod(shape) * self.outputs * self.kernel_size**2
 
     def size(self, shape: Shape, is_torch: bool) -> tuple[Shape, int]:
-        copies = 1 if is_torch else self.kernel_size**2  # `nn.conv` keeps every window
+        copies = 1 if is_torch else self.kernel_size**2  # `nn.conv` keeps at most every window
         return (self.outputs, *shape[1:]), copies * prod(shape)
 
     def parts(self) -> Mapping[str, Parts]:

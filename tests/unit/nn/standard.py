@@ -115,6 +115,18 @@ def zeros(shape: Any, dtype: Any) -> Array:
     return Array(standard.zeros(shape, dtype=_dtype(dtype)))
 
 
+def ones(shape: Any, dtype: Any) -> Array:
+    return Array(standard.ones(shape, dtype=_dtype(dtype)))
+
+
+def empty(shape: Any, dtype: Any) -> Array:
+    return Array(standard.empty(shape, dtype=_dtype(dtype)))
+
+
+def result_type(*dtypes: Any) -> Any:
+    return np.result_type(*dtypes)  # `Array.dtype` is NumPy's
+
+
 def arange(stop: int, dtype: Any = None) -> Array:
     return Array(standard.arange(stop, dtype=_dtype(dtype)))
 
@@ -127,8 +139,8 @@ def zeros_like(array: Array) -> Array:
     return Array(standard.zeros_like(array.its))
 
 
-def empty_like(array: Array, shape: tuple[int, ...]) -> Array:
-    return Array(standard.empty(shape, dtype=array.its.dtype))
+def empty_like(array: Array, shape: tuple[int, ...] | None = None) -> Array:
+    return Array(standard.empty(array.shape if shape is None else shape, dtype=array.its.dtype))
 
 
 def where(condition: Array, x: Any, y: Any) -> Array:

@@ -115,6 +115,10 @@ def where(condition: ndarray, x: Any = None, y: Any = None) -> ndarray:
     return launch(np.where, condition, x, y)
 
 
+def result_type(*arrays_and_dtypes: Any) -> np.dtype:
+    return np.result_type(*(getattr(value, "dtype", value) for value in arrays_and_dtypes))
+
+
 def amax(a: ndarray, axis: Any = None) -> ndarray:
     return a.max(axis)
 
