@@ -35,6 +35,7 @@ TINY = {
     "main_step": "--ranks 2 --steps 3",
     "manifest": "--ranks 4",
     "memory": "--ranks 1 --contenders hpctrain",
+    "nn_layers": "--layers LayerNorm,cross_entropy --sizes small,large",
     "numpy_steps": "--widths 64 --epochs 1",
     "order": "--data digits",
     "pipeline": "--links memory --ranks 2 --models mlp --contenders torch_1f1b,hpctrain_1f1b",
