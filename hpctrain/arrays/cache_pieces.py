@@ -16,7 +16,7 @@ from hpctrain.arrays.memory_order import axes_in_memory
 
 Formula = TypeVar("Formula", bound=Callable[..., Any])
 
-PIECE_BYTES = 2**17
+PIECE_BYTES = 2**19
 
 
 def pieces(array: Any, axes: Container[int] | None = None) -> list[Any]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from math import pi, sqrt
+from math import inf, pi, sqrt
 
 import numpy as np
 
@@ -101,11 +101,10 @@ _GELU_CONSTANTS = f"const T slope = {GELU_SLOPE!r}, cubic = {GELU_CUBIC!r}"
 
 @fused(Elementwise("relu", "T x", "T y", "y = x < 0 ? T(0) : x"))
 def _relu(x: Array, *, xp: ArrayModule) -> Array:
-    return xp.maximum(x, 0)
+    return x.clip(0.0, inf) if x.dtype.kind == "f" else xp.maximum(x, 0)  # NumPy clips twice as fast
 
 
 @fused(Elementwise("relu_backward", "T y, T gradient", "T before", "before = gradient * T(y > 0)"))
-@in_pieces()
 def _relu_backward(y: Array, gradient: Array) -> Array:
     return gradient * (y > 0)
 

@@ -75,6 +75,9 @@ class Array:
     def max(self, axis: Any = None, keepdims: bool = False) -> Array:
         return Array(standard.max(self.its, axis=axis, keepdims=keepdims))
 
+    def clip(self, low: float, high: float) -> Array:
+        return Array(standard.clip(self.its, low, high))
+
     def argmax(self, axis: int) -> Array:
         return Array(standard.argmax(self.its, axis=axis))
 
