@@ -95,6 +95,18 @@ def fit_transform(
     return Transform(shape, dtype, fill, used.mean, np.where(used.varies, used.deviation, settings.scale), num_masked)
 
 
+def transform_of_ids(settings: Data, share: Share, has_fill: bool) -> Transform:
+    """The transform that leaves ids as they are. Raises DataError for settings that would change them."""
+    if has_fill:
+        raise DataError(
+            f"{share.source.name} has missing values, but the model takes ids, whose mean is no id: set "
+            "data.missing=drop, or give missing values an id of their own"
+        )
+    if settings.scale != 1:
+        raise DataError(f"data.scale is {settings.scale:g}, but the model takes ids, which stay as they are: omit it")
+    return Transform(model_shape(settings, share.source), np.dtype(np.int64))
+
+
 def normalized_targets(settings: Data, share: Share, train_rows: Rows, targets: Targets, ranks: RankGroup) -> Targets:
     """The encoding with mean and deviation of each output, or for fields of all positions together. All ranks."""
 

@@ -16,6 +16,7 @@ from hpctrain.data.chunks import notes_on_rereading
 from hpctrain.data.class_counts import ClassCounts, has_one_class_each
 from hpctrain.data.dataset import Dataset, OnDemandReader, Preparation, Reconstruction, WithClasses
 from hpctrain.data.decoded_copy import CopyStorage, DecodedCopy, copy_for
+from hpctrain.data.description import describe_inputs, describe_validation
 from hpctrain.data.fingerprint import fingerprint, held_out_digest, named_checksums
 from hpctrain.data.held_memory import check_memory
 from hpctrain.data.hold_out import divide_rows
@@ -28,9 +29,10 @@ from hpctrain.data.measure import (
     fit_transform,
     normalized_targets,
     plan_scan,
+    transform_of_ids,
 )
-from hpctrain.data.open_sources import open_sources
-from hpctrain.data.preparation_file import from_arrays, name_arrays, to_arrays
+from hpctrain.data.open_sources import model_shape, open_sources
+from hpctrain.data.preparation_file import from_arrays, id_arrays, name_arrays, to_arrays
 from hpctrain.data.prepared_samples import PreparedSamples
 from hpctrain.data.rows import RowRange, Rows
 from hpctrain.data.saved_preparation import SavedPreparation
@@ -72,6 +74,7 @@ class OpenedData:
         decoded_copy: that of the node, which may give way to the model.
         train_reader: as `test_reader`, for the training samples.
         where: the place of a training sample in its file, by its number in `train`.
+        inputs, validation: for the header: what is done to the inputs, and where the test samples come from.
     """
 
     train: Dataset
@@ -88,6 +91,8 @@ class OpenedData:
     decoded_copy: DecodedCopy | None = None
     train_reader: OnDemandReader | None = None
     where: Callable[[int], str] = str
+    inputs: str = ""
+    validation: str = ""
 
     def name_sample(self, batch: Batch, number: int) -> str:
         """See `TrainingData`."""
@@ -163,6 +168,7 @@ def open_data(
     storage: CopyStorage | None = None,
     load: LoadRows = read_rows,
     is_for_gpu: Callable[[], bool] = lambda: False,
+    takes_ids: Callable[[tuple[int, ...], int], bool] = lambda sample_shape, num_outputs: False,
 ) -> OpenedData:
     """Open, clean and measure the data, and prepare reading. All `size` ranks must call.
 
@@ -178,6 +184,8 @@ def open_data(
     of classes; with "classes" real numbers that are all integers are labels too; with "inputs" targets are not used.
     `standardizes_values`: what `data.normalize_targets="auto"` means if the targets turn out to be values.
     `needs_classes`: the model has no other use for targets, whatever the loss.
+    `takes_ids`: whether the model for these sizes gets its inputs as integers. All ranks call it, unless the run is
+    resumed: `saved` then decides.
     Raises DataError, or EnvironmentProblem for a missing package.
 
     Raises MemoryShortage, before samples are read, if a rank cannot hold its part of them in `free_bytes`.
@@ -221,10 +229,19 @@ def open_data(
     else:
         train_rows, test_rows, split = divide_rows(settings, trained, main.kept, targets, ranks, findings)
 
+    if saved and is_resumed:
+        are_ids = "takes_ids" in saved.arrays
+    else:
+        shape = model_shape(settings, trained.source)
+        num_outputs = targets.outputs if uses_targets else math.prod(shape)
+        are_ids = not trained.source.is_tokens and takes_ids(shape, num_outputs)
+    if are_ids and not uses_targets:
+        raise DataError("training.loss=reconstruction compares real numbers, but the model takes ids: use another loss")
+
     def find_notes() -> list[str]:
         describe = partial(notes_on_targets, trained, train_rows, num_samples, targets, predicts, is_normalized)
         notes = ranks.each(describe) if uses_targets else []
-        if not settings.features:
+        if not (settings.features or are_ids):
             notes = ranks.once(partial(notes_on_ids, trained, settings.categories)) + notes
         prefix = f"{trained.source.name}: "  # the files may move
         return [as_note(note).with_text(note.removeprefix(prefix)) for note in notes]
@@ -241,8 +258,12 @@ def open_data(
         targets = findings.get(
             "targets", partial(normalized_targets, settings, trained, measured, targets, ranks), Targets
         )
-    fit = partial(fit_transform, settings, dtype, trained, measured, has_fill, ranks)
-    prepare = Preparation(findings.given(dtype).get("transform", fit, Transform), targets)
+    if are_ids:
+        transform = transform_of_ids(settings, trained, has_fill)
+    else:
+        fit = partial(fit_transform, settings, dtype, trained, measured, has_fill, ranks)
+        transform = findings.given(dtype).get("transform", fit, Transform)
+    prepare = Preparation(transform, targets)
     if len(measured) < len(train_rows) and (prepare.transform.shift is not None or targets.units):
         notes.append(f"mean and deviation are those of {len(measured):,} training samples, spread evenly over all")
     if num_masked := prepare.transform.num_masked:
@@ -292,6 +313,8 @@ def open_data(
     is_turned = isinstance(source, ChannelsFirst)
     arrays = to_arrays(prepare, source.feature_names, stored, target_shape, channels_last=is_turned)
     arrays |= name_arrays(source)
+    if are_ids:
+        arrays |= id_arrays(dtype)
     if saved and source.marks and {*saved.arrays.get("column_names", ())} == {*source.names}:
         arrays["column_names"] = saved.arrays["column_names"]  # files without a header keep their meaning
     if source.grids and not (saved and saved.other_grid(settings.changed) == "as stored"):
@@ -317,6 +340,8 @@ def open_data(
         copy,
         OnDemandReader(replace(main.share, loaded=None), train_rows, prepare) if keeps_test_reader else None,
         partial(_where, source.name, cache(source.as_stored().reopen), train_rows),
+        describe_inputs(prepare.transform, source),
+        describe_validation(settings, [part.share.source for part in parts], len(test_rows)),
     )
     if storage is None:
         ranks.each(data.keep_in_this_process)

@@ -85,6 +85,15 @@ def name_arrays(source: Source) -> dict[str, np.ndarray]:
     return {key: np.array(value, np.str_) for key, value in names.items()}
 
 
+def id_arrays(dtype: np.dtype) -> dict[str, np.ndarray]:
+    """More content of the file, only for a model that takes ids. `dtype`: that of the training.
+
+    takes_ids       True
+    target_dtype    of the values to predict, because `dtype` is int64
+    """
+    return {"takes_ids": np.array(True), "target_dtype": np.array(dtype.name)}
+
+
 def trained_marks(settings: Data, arrays: Mapping[str, np.ndarray]) -> Marks:
     """The marks of missing values for trained weights: those of the settings, or else those of their training."""
     if settings.missing_marks != "auto":
@@ -141,6 +150,7 @@ def _check(arrays: Mapping[str, np.ndarray]) -> None:
         any(row.ndim != 1 for row in (shape, stored, classes, arrays["features"], arrays["target_shape"]))
         or any(row.dtype.kind != "i" or (row < 0).any() for row in (shape, stored, outputs))
         or np.dtype(str(arrays["dtype"])).kind not in "fi"
+        or np.dtype(str(arrays.get("target_dtype", "float32"))).kind != "f"
         or prod(stored.tolist()) != prod(shape.tolist())
         or len(classes) not in (0, int(arrays["num_outputs"]))
     ):
@@ -156,13 +166,14 @@ def _check(arrays: Mapping[str, np.ndarray]) -> None:
 def from_arrays(arrays: Mapping[str, np.ndarray]) -> Preparation:
     """The preparation in a file; `arrays` as loaded by `np.load`."""
     dtype, classes = np.dtype(str(arrays["dtype"])), arrays["classes"]
-    is_tokens = dtype.kind == "i"
-    scale = (None, None, None) if is_tokens else (arrays["fill"], arrays["shift"], arrays["divisor"])
+    are_integers = dtype.kind == "i"  # tokens or ids
+    scale = (None, None, None) if are_integers else (arrays["fill"], arrays["shift"], arrays["divisor"])
     transform = Transform(tuple(arrays["shape"].tolist()), dtype, *scale)
     outputs = int(arrays["num_outputs"])
     if len(classes):
         return Preparation(transform, Targets(classes, outputs, np.dtype(np.int64)))
-    return Preparation(transform, Targets(None, outputs, dtype, (arrays["target_shift"], arrays["target_divisor"])))
+    units = arrays["target_shift"], arrays["target_divisor"]
+    return Preparation(transform, Targets(None, outputs, np.dtype(str(arrays.get("target_dtype", dtype))), units))
 
 
 def _or(value: np.ndarray | float | None, neutral: float) -> np.ndarray:

@@ -27,7 +27,7 @@ class Transform:
 
     Attributes:
         shape: of one sample.
-        dtype: of the result.
+        dtype: of the result; int64 for tokens and ids.
         fill: replaces missing and infinite values; None if there are none.
         shift: is subtracted; None: nothing.
         divisor: divides the result; None: nothing.
@@ -65,8 +65,10 @@ class Transform:
         return Transform((len(features),), self.dtype, *cuts)  # type: ignore[arg-type]
 
     def __call__(self, raw: np.ndarray) -> np.ndarray:
-        """(n, *any) values to (n, *shape) inputs. Raises DataError if a value is too large for the dtype."""
+        """(n, *any) values to (n, *shape) inputs. Raises DataError if a value does not fit the dtype."""
         values = raw.reshape(len(raw), *self.shape)
+        if self.dtype.kind == "i" and values.dtype.kind == "f":  # a table gives its whole numbers as floats
+            _check_whole(values)
         block = max(_BLOCK_VALUES // max(math.prod(self.shape), 1), 1)
         is_scaled = self.shift is not None or self.divisor is not None
         if len(values) <= block or not is_scaled or not values.flags.c_contiguous:
@@ -98,6 +100,15 @@ class Transform:
                 f"an input has the value {np.abs(values).max():g}, too large for {self.dtype}: set data.scale, or "
                 'set training.dtype to "float64"'
             ) from None
+
+
+def _check_whole(values: np.ndarray) -> None:
+    is_whole = (np.trunc(values) == values) & (np.abs(values) < np.float64(2**63))
+    if not is_whole.all():
+        raise DataError(
+            f"the model takes ids, but an input is {values[~is_whole][0]:g}, and not a whole number. To mix ids with "
+            "real numbers, set takes_ids = False on the model and data.normalize=none, and convert the ids in a layer"
+        )
 
 
 def fitted_shape(wanted: Sequence[int], found: tuple[int, ...], where: str) -> tuple[int, ...]:

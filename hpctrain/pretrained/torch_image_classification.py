@@ -122,6 +122,7 @@ class ImageClassification(Classifier):
                 command = shell_line(["hpctrain", "evaluate", "RUN", "--data", str(final_test)])
                 self.report.append(f"training validates on {paths['test_path']}; score the test set with `{command}`")
             data = self._data = data.model_copy(update=paths)
+            self.found_test_path = beside
         share_data_keys((data.path, data.test_path), ranks)
         root, test_root = ranks.each(lambda: (place_of(data.path), place_of(data.test_path or data.path)))
         sizes = self._list(root, has_classes=True)

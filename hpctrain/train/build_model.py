@@ -64,6 +64,17 @@ def create_model(job: Job, data: OpenedData, size_check: SizeCheck | None = None
     )
 
 
+def model_takes_ids(job: Job, sample_shape: tuple[int, ...], num_outputs: int) -> bool:
+    """Whether the job has a user's model of `hpctrain.nn` that takes ids. Calls its factory, on the current GPU."""
+    if not job.model.factory or job.model.engine == "torch":
+        return False
+    from hpctrain.nn.ids import takes_ids
+
+    sizes = {"input_shape": sample_shape, "num_outputs": num_outputs}
+    xp: Any = import_module(job.model.engine)
+    return takes_ids(build_nn(job.model, xp, **sizes, seed=job.run.seed, dtype=job.training.dtype))
+
+
 class BuiltInWorkload:
     """Implements `Workload`."""
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.checkpoint.state import CheckpointState
@@ -14,7 +16,7 @@ from hpctrain.launch.host import bfloat16_instructions
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.run import Run
 from hpctrain.run.tf32 import leaves_tensor_cores_idle
-from hpctrain.train.build_model import BuiltInWorkload
+from hpctrain.train.build_model import BuiltInWorkload, model_takes_ids
 from hpctrain.train.canary.of_job import canary_of
 from hpctrain.train.data_advice import DataWaits
 from hpctrain.train.engines.build_engine import import_library
@@ -28,6 +30,7 @@ from hpctrain.train.rate_factor import note_on_rate, replicas_of_rate
 from hpctrain.train.resume import position_keys
 from hpctrain.train.scores.score import Scorer
 from hpctrain.train.small_products import keep_torch_if_small
+from hpctrain.train.summary import data_rows
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.built_in_task import BuiltInTask
 from hpctrain.train.trainer import Trainer
@@ -123,6 +126,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         model_state=part.model_state,
         model_name=part.model_name,
         numbers=part.numbers,
+        data_rows=data_rows(job, part.data),
         has_own_model=job.has_own_model,
         scorer=scorer,
         canary=canary,
@@ -147,7 +151,7 @@ def workload_alone(job: Job) -> AbstractContextManager[Workload]:
         from hpctrain.train.tasks.torch_task_workload import task_workload_alone
 
         return task_workload_alone(job)
-    data = JobData.of(job).open_alone()
+    data = replace(JobData.of(job), takes_ids=partial(model_takes_ids, job)).open_alone()
     if job.has_own_module:
         from hpctrain.train.tasks.torch_factory_job import factory_workload
 

@@ -44,6 +44,7 @@ class JobData:
         standardizes_values: see `open_data`.
         storage, load: see `open_data`; `open` sets them.
         has_gpu: whether this rank will compute on one.
+        takes_ids: see `open_data`.
     """
 
     settings: Data
@@ -57,6 +58,7 @@ class JobData:
     storage: NodeStorage | None = None
     load: LoadRows = read_rows
     has_gpu: Callable[[], bool] = lambda: False
+    takes_ids: Callable[[tuple[int, ...], int], bool] = lambda sample_shape, num_outputs: False
 
     @classmethod
     def of(
@@ -156,6 +158,7 @@ class JobData:
             keeps_test_reader=self.keeps_test_reader,
             storage=self.storage,
             load=self.load,
+            takes_ids=self.takes_ids,
             is_for_gpu=lambda: self.predicts != "inputs" and not self.draws and self.has_gpu(),  # see `_as_learned`
         )
         if not self.training.reproducible:

@@ -38,6 +38,7 @@ class TaskKind:
         tags_words: whether its classes may mark entities, which then get scores of their own.
         reads_in_thread: whether its samples and batches draw no random numbers, so that a thread can read them ahead.
         model_notes: for the user, once the model exists.
+        found_test_path: of validation data that `datasets` has found beside the training data.
     """
 
     batches_vary_in_length = False
@@ -47,6 +48,7 @@ class TaskKind:
     tags_words = False
     reads_in_thread = False
     model_notes: Sequence[str] = ()
+    found_test_path = ""
 
     def start_method(self) -> str:
         """How the workers of its loaders start."""

@@ -83,6 +83,7 @@ class Trainer:
         state: the entries of a checkpoint that identify the run.
         model_state: None if the run tracks the model.
         model_name, numbers: for the header, e.g. "cnn" and "float32, torch".
+        data_rows: for the header: what is done to the inputs, and where the validation data come from.
         scorer: computes the figures of steps and evaluations.
         canary: shows whether a model that is rebuilt from a checkpoint is the one that was saved; None: off.
         expected: the forecast for a step; None if the model was not timed.
@@ -127,6 +128,7 @@ class Trainer:
     free_stored_samples: Callable[[], None] = lambda: None
     data_waits: DataWaits | None = None
     has_own_model: bool = False
+    data_rows: tuple[str, str] = ("", "")
     weights_sha256: str = field(default="", init=False)
 
     saves_generators = False  # each pass seeds them

@@ -153,6 +153,8 @@ def header(info: RunInfo) -> Rows:
         yield "levers", info.levers
     yield "BatchNorm", info.batch_norm
     yield "data", info.data
+    yield "inputs", info.inputs
+    yield "validation", info.validation
     batch = f"{formatting.count(info.batch_size, 'sample')} over all ranks" * bool(info.batch_size)
     counts = {"step": info.total_steps, "epoch": info.epochs}
     length = ", ".join(formatting.count(number, noun) for noun, number in counts.items() if number)

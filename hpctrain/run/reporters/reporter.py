@@ -56,6 +56,8 @@ class RunInfo:
     gradients: str = ""  # e.g. "through shared memory"
     products: str = ""  # the library that multiplies matrices, e.g. "MKL"
     cuda_graph: str = ""  # of a job on a GPU: whether its steps are replayed, and why not
+    inputs: str = ""  # of a job: what is done to them, e.g. "ids, as they are; int64, shape [6]"
+    validation: str = ""  # of a job: where its validation data come from
 
 
 @dataclass(frozen=True)

@@ -122,7 +122,10 @@ class NoiseProbe(Probe):
         self._dtype = np.dtype(str(preparation["dtype"]))
         self._domain = domain
         self._range = 0, 1
-        if self._dtype.kind != "f":
+        self._are_trees = self._dtype.kind != "f" and len(shape) == 2 and "takes_ids" not in preparation
+        if "takes_ids" in preparation:
+            self._range = 0, 2  # every table has the ids 0 and 1
+        elif self._dtype.kind != "f":
             self._range = 1, _NUM_BYTES
         elif preparation["shift"].any():
             self._range = -2, 2
@@ -135,7 +138,7 @@ class NoiseProbe(Probe):
             sample[...] = random.uniform(*self._range, self._shape)
         if self._range[0] < 0:
             samples[1::2] *= _OUTLIERS
-        if self._dtype.kind != "f" and len(self._shape) == 2:  # trees, whose nodes name their parents
+        if self._are_trees:  # their nodes name their parents
             samples[:, :, 1] = np.arange(self._shape[0]) // 2
         inputs, _ = self._domain.cut(samples, np.empty((len(ids), 0)))
         return ProbeSamples(Batch(inputs, None, np.array(ids), len(ids), 0, 0), {"given": {}})

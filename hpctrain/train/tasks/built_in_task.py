@@ -42,7 +42,7 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.run import Run
 from hpctrain.run.saving.model_state import ModelState
-from hpctrain.train.build_model import BuiltInWorkload, create_model, engine_builder, first_samples
+from hpctrain.train.build_model import BuiltInWorkload, create_model, engine_builder, first_samples, model_takes_ids
 from hpctrain.train.data_advice import notes_on_unequal_parts
 from hpctrain.train.engines.build_engine import check_lr_factors, import_library
 from hpctrain.train.engines.engine import Engine
@@ -87,6 +87,8 @@ class BuiltInTask:
         """From the section `data`."""
         source = JobData.of(job, self._saved, is_resumed=self._run.checkpoint is not None)
         source = replace(source, has_gpu=cache(partial(self._has_gpu, job)))
+        if job.model.factory and not job.has_own_module:
+            source = replace(source, takes_ids=partial(self._takes_ids, job))
         open_source = partial(source.open, self._run.world, mesh, self._staged, self._retries)
         try:
             data = open_source()
@@ -98,6 +100,13 @@ class BuiltInTask:
             _check_same_encoding(job.data, self._run.checkpoint, data)
         _check_balance(job.parallel, data.train)
         return data
+
+    def _takes_ids(self, job: Job, sample_shape: tuple[int, ...], num_outputs: int) -> bool:
+        """All ranks. The factory needs the sizes of the data, so this model is created only to look at it."""
+        ranks = self._run.session.world.ranks
+        ranks.each(lambda: import_library(job.model.engine))
+        ranks.each(lambda: self._run.compute_with(job.model.engine))
+        return ranks.each(lambda: model_takes_ids(job, sample_shape, num_outputs))
 
     def _has_gpu(self, job: Job) -> bool:
         """Any rank. Data are opened before the library is imported, so that wrong ones are refused quickly."""
