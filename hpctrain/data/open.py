@@ -41,7 +41,7 @@ from hpctrain.data.share import LoadRows, Share, read_rows
 from hpctrain.data.sources.channels import ChannelsFirst
 from hpctrain.data.sources.source import ColumnUse, Source
 from hpctrain.data.survey import measured_rows
-from hpctrain.data.target_notes import check_classes, notes_on_targets
+from hpctrain.data.target_notes import check_classes, for_own_loss, notes_on_targets
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform
 from hpctrain.errors import DataError, HpctrainError, StoreUnavailableError
@@ -157,6 +157,7 @@ def open_data(
     predicts: str = "auto",
     standardizes_values: bool = False,
     needs_classes: bool = False,
+    has_own_loss: bool = False,
     for_images: bool = False,
     free_bytes: float = math.inf,
     reduce: ReduceObjects | None = None,
@@ -184,6 +185,7 @@ def open_data(
     of classes; with "classes" real numbers that are all integers are labels too; with "inputs" targets are not used.
     `standardizes_values`: what `data.normalize_targets="auto"` means if the targets turn out to be values.
     `needs_classes`: the model has no other use for targets, whatever the loss.
+    `has_own_loss`: messages then name `training.loss_targets` as the choice between classes and values.
     `takes_ids`: whether the model for these sizes gets its inputs as integers. All ranks call it, unless the run is
     resumed: `saved` then decides.
     Raises DataError, or EnvironmentProblem for a missing package.
@@ -219,7 +221,7 @@ def open_data(
             check_ids(trained, settings.categories, ranks)
         has_known_classes = saved is not None and saved.knows_classes(targets)
         if predicts == "auto" and not (needs_classes or has_known_classes or settings.split == "stratified"):
-            check_classes(trained.source, targets, num_samples)
+            check_classes(trained.source, targets, num_samples, has_own_loss=has_own_loss)
     if saved and uses_targets:
         targets = saved.targets(targets)
     is_normalized = may_standardize and targets.classes is None
@@ -247,6 +249,8 @@ def open_data(
         return [as_note(note).with_text(note.removeprefix(prefix)) for note in notes]
 
     notes = [note_about(trained.source.name, note) for note in findings.get("notes", find_notes)]
+    if has_own_loss:
+        notes = [as_note(note).with_text(for_own_loss(note)) for note in notes]
     counts = None
     if uses_targets and has_one_class_each(trained, targets):
         count = partial(class_counts_of, settings, [(trained, train_rows), (tested, test_rows)], targets, ranks)

@@ -33,14 +33,21 @@ _CLASS_NAME = re.compile(r"(.*[ _.-])?(labels?|class(es)?|category)([ _.-]?(id|i
 _WIDE_STEP = 20  # between neighbouring targets; even a subset of the classes of ImageNet has smaller ones
 
 
-def check_classes(source: Source, targets: Targets, num_samples: int) -> None:
-    """Raise DataError if the classes may as well be the values of a regression. For jobs that name no loss."""
+def for_own_loss(message: str) -> str:
+    """The message for a job whose `training.loss` is taken by a user's function."""
+    message = message.replace("training.loss=mse", "training.loss_targets=values")
+    return message.replace("training.loss=cross_entropy", "training.loss_targets=classes")
+
+
+def check_classes(source: Source, targets: Targets, num_samples: int, *, has_own_loss: bool = False) -> None:
+    """Raise DataError if the classes may as well be the values of a regression. For jobs that name neither."""
+    worded = for_own_loss if has_own_loss else str
     if targets.classes is None or source.is_tokens or source.labels is not None or source.column_use is None:
         return
     name, count = source.column_use.target, targets.outputs
     if targets.classes.dtype.kind == "U":
         if count > SOME_CLASSES and (doubt := _doubt_on_words(targets.classes.tolist(), num_samples)):
-            raise DataError(f"{source.name}: {doubt}. If they are classes, set training.loss=cross_entropy")
+            raise DataError(worded(f"{source.name}: {doubt}. If they are classes, set training.loss=cross_entropy"))
         return
     least, greatest = int(targets.classes[0]), int(targets.classes[-1])
     are_numbered = least in (0, 1) and greatest - least + 1 == count
@@ -52,7 +59,7 @@ def check_classes(source: Source, targets: Targets, num_samples: int) -> None:
     if may_be_values:
         raise DataError(
             f'{source.name}: the target "{name}" has {count:,} different whole numbers, from {least:,} to '
-            f"{greatest:,}. Set training.loss=mse for values, or training.loss=cross_entropy for classes"
+            + worded(f"{greatest:,}. Set training.loss=mse for values, or training.loss=cross_entropy for classes")
         )
 
 

@@ -52,6 +52,7 @@ def check(job: Job) -> Iterator[Problem]:
     if job.data.order == "chunks":
         yield from _chunks(job)
     yield from _evaluations(job)
+    yield from _loss(job)
     yield from _optimizer(job)
     yield from _device(job)
     yield from _resume(job)
@@ -241,6 +242,16 @@ def _evaluations(job: Job) -> Iterator[Problem]:
     ):
         if is_set(job, key) and not is_set(job, needed):
             yield Problem((key, needed), f"{key} only works with {needed}, which is not set: set it, or omit both")
+
+
+def _loss(job: Job) -> Iterator[Problem]:
+    targets = job.training.loss_targets
+    if targets != "auto" and not job.has_own_loss:
+        text = f'training.loss_targets is for your own loss, but training.loss is "{job.training.loss}": omit it'
+        yield Problem(("training.loss_targets", "training.loss"), text)
+    elif targets == "values" and job.reads_text:
+        text = 'training.loss_targets is "values", but a model of text predicts the next byte, a class: omit it'
+        yield Problem(("training.loss_targets", "data.source"), text)
 
 
 def _optimizer(job: Job) -> Iterator[Problem]:

@@ -151,6 +151,12 @@ RULES_OF_MODELS = (
         "this loss needs complete images, which no rank has: use training.loss=mse, or parallel.domain=1",
     ),
     Rule(
+        ("parallel.domain", "training.loss"),
+        lambda job: _splits_samples(job) and job.has_own_loss,
+        "your own loss needs whole samples, but a rank has only a part of each: use a built-in loss, or "
+        "parallel.domain=1",
+    ),
+    Rule(
         ("parallel.domain", "training.reproducible"),
         lambda job: _splits_samples(job) and job.training.reproducible,
         "the rounding of gradients would depend on how images are divided: use parallel.domain=1",

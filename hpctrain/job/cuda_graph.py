@@ -18,6 +18,7 @@ def why_not_replayable(job: Job, is_plain: bool, num_passes: int) -> str:
     obstacles = {
         "CuPy cannot capture matrix products": job.model.engine != "torch",
         "the model is not built in": job.has_own_model,
+        "the loss is not built in": job.has_own_loss,
         "the job has differential privacy": job.privacy.is_on,
         "training.reproducible is true": training.reproducible,
         "the job does not use plain data parallelism": not is_plain,

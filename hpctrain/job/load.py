@@ -22,7 +22,7 @@ from hpctrain.job.describe import (
 )
 from hpctrain.job.limits import past_limit
 from hpctrain.job.problem import Problem, settings_error
-from hpctrain.job.sections.section import Section
+from hpctrain.job.sections.section import Section, Words
 from hpctrain.job.settings import Job, Parallel
 from hpctrain.job.source import JobSource, Tables
 from hpctrain.migrations.job import is_removed
@@ -159,6 +159,7 @@ def _bad_value(name: str, value: Any, field: FieldInfo) -> Problem:
     wants_text = field.annotation is str or get_origin(field.annotation) is Literal
     shown = f"the text {written(value)}" if isinstance(value, str) and not wants_text else written(value)
     choices = [choice for choice in get_args(field.annotation) if isinstance(choice, str)]
+    choices += [choice for entry in field.metadata if isinstance(entry, Words) for choice in entry.choices]
     meant = nearest(value, choices) if isinstance(value, str) else None
     if str(value).lower().startswith(("gpu", "cuda")):  # by their letters, "gpu" is nearest to "cpu"
         meant = next((choice for choice in ("cuda", "cupy") if choice in choices), meant)

@@ -31,7 +31,10 @@ def metrics_of(job: Job) -> tuple[str, ...]:
     `accuracy` is included if only the data will show whether there are classes.
     """
     loss = "adversarial" if job.draws else "cross_entropy" if job.loss == "auto" else job.loss
-    found = {"loss", *LOSSES[loss].metrics}
+    if job.has_own_loss:
+        found = {"loss"} if job.predicts == "values" else {"loss", "accuracy"}
+    else:
+        found = {"loss", *LOSSES[loss].metrics}
     # perplexity follows from the loss only without label smoothing and class weights
     if loss == "cross_entropy" and job.reads_text and not (job.training.label_smoothing or job.training.class_weights):
         found.add("perplexity")

@@ -109,7 +109,12 @@ class Job(Section):
     def reconstructs(self) -> bool:
         """Whether the model predicts its own inputs."""
         is_autoencoder = self.model.kind == "autoencoder" and not self.model.factory
-        return is_autoencoder if self.training.loss == "auto" else LOSSES[self.training.loss].targets == "inputs"
+        return is_autoencoder if self.training.loss == "auto" else self.training.loss == "reconstruction"
+
+    @property
+    def has_own_loss(self) -> bool:
+        """Whether `training.loss` names a user's function."""
+        return ":" in self.training.loss
 
     @property
     def loss(self) -> str:
@@ -119,12 +124,15 @@ class Job(Section):
     @property
     def predicts(self) -> str:
         """What the loss compares outputs with: "classes", "values" or "inputs"; "auto" if the data decide."""
+        if self.has_own_loss:
+            return "classes" if self.reads_text else self.training.loss_targets
         return "auto" if self.loss == "auto" else LOSSES[self.loss].targets
 
     @property
     def may_be_regression(self) -> bool:
-        """Whether the loss is the squared error of the targets, or the data decide that."""
-        return self.loss in ("auto", "mse") and not (self.draws or self.reads_text)
+        """Whether the loss is that of a regression, or the data decide that."""
+        takes_values = self.predicts != "classes" if self.has_own_loss else self.loss in ("auto", "mse")
+        return takes_values and not (self.draws or self.reads_text)
 
     @property
     def draws(self) -> bool:

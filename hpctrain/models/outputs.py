@@ -46,7 +46,7 @@ def check_outputs(outputs: Any, targets: Any, num_classes: int | None) -> None:
     if num_classes is not None and num_classes > 1 and _are_shares(outputs.detach().float() if is_torch else outputs):
         raise ModelError(
             "the model returns probabilities, but the loss expects scores and applies softmax itself: remove "
-            "the softmax at the end of the model"
+            "the softmax at the end of the model. Your own loss must apply it too, because predictions do"
         )
 
 

@@ -11,13 +11,13 @@ from traceback import walk_stack
 from typing import Any
 from weakref import WeakSet
 
+from hpctrain.base.user_functions import find_function
 from hpctrain.errors import HpctrainError, ModelError, Preempted, SettingsError
 from hpctrain.job.command_line import parse
 from hpctrain.launch.cores import set_threads
 from hpctrain.launch.environment import detect_launcher, given_settings
 from hpctrain.launch.supervision import current_orders
 from hpctrain.launch.world import init, joined, joined_world
-from hpctrain.models.factory import find_function
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.run.following.loop_values import loop_values

@@ -70,8 +70,8 @@ class JobData:
         is_resumed: bool = False,
     ) -> Self:
         """The data of this job. `is_resumed`: also from a checkpoint that has no preparation."""
-        # A user's model may expect the targets as they are, as one that ends in a sigmoid does.
-        standardizes = not job.has_own_model and bool(job.data.path)
+        # A user's model may expect the targets as they are, as one that ends in a sigmoid does. So may a user's loss.
+        standardizes = not (job.has_own_model or job.has_own_loss) and bool(job.data.path)
         if saved is None and is_resumed:
             standardizes = False
         elif saved is None:
@@ -148,6 +148,7 @@ class JobData:
             open_data,
             dtype=self.training.dtype,
             predicts=self.predicts,
+            has_own_loss=":" in self.training.loss,
             standardizes_values=self.standardizes_values,
             needs_classes=self._needs_classes,
             for_images=self.sees_images,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from collections.abc import Iterator
 from importlib.util import find_spec
 
 from hpctrain.data.open_sources import sample_shape
@@ -16,6 +17,7 @@ from hpctrain.parallel.plan import Plan, check_schedule, micro_batches_of
 from hpctrain.run.start.choose_services import check_installed
 from hpctrain.train.build_model import check_sequences
 from hpctrain.train.engines.build_engine import import_library
+from hpctrain.train.engines.own_loss import find_loss
 from hpctrain.train.forecast.strategy_candidates import Candidates
 from hpctrain.train.scores.standard import check_scikit_learn
 from hpctrain.train.task import Task
@@ -56,21 +58,31 @@ def check_packages(job: Job, on_gpus: bool) -> None:
         import_library(job.model.engine)
     if included := task_class(job.task):
         included.check_job(job)
+    if job.has_own_loss:
+        with _importing("training.loss", job.training.loss, on_gpus):
+            find_loss(job.training.loss, is_torch=job.model.engine == "torch")
     setting, factory = ("task.factory", job.task.factory) if job.task.factory else ("model.factory", job.model.factory)
     if not factory:
         return
+    with _importing(setting, factory, on_gpus):
+        if included:
+            check_factory(job.model, *included.factory_arguments)
+        elif not job.has_task:
+            check_factory(job.model)
+        elif isinstance(task := task_factory(job.task), type) and issubclass(task, Task):
+            check_methods(task, job)
+
+
+@contextlib.contextmanager
+def _importing(setting: str, name: str, on_gpus: bool) -> Iterator[None]:
+    """Context in which the user's code that a setting names is imported."""
     try:
         with contextlib.redirect_stdout(sys.stderr):  # output of an imported module must not be on our standard output
-            if included:
-                check_factory(job.model, *included.factory_arguments)
-            elif not job.has_task:
-                check_factory(job.model)
-            elif isinstance(task := task_factory(job.task), type) and issubclass(task, Task):
-                check_methods(task, job)
+            yield
     except HpctrainError:
         raise
     except Exception as error:
         if not on_gpus:
             raise ModelError(
-                f'{setting} is "{factory}", but its module cannot be imported: {type(error).__name__}: {error}'
+                f'{setting} is "{name}", but its module cannot be imported: {type(error).__name__}: {error}'
             ) from error

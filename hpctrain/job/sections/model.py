@@ -15,7 +15,7 @@ from hpctrain.job.sections.conditions import (
     built_in,
 )
 from hpctrain.job.sections.facts import NOT_KNOWN_TO_BE_SAFE, SAFE, Effect, SafeValues, Trait, setting
-from hpctrain.job.sections.section import FilePath, SectionWithOptions, Width, Words
+from hpctrain.job.sections.section import CODE_PATH, FilePath, SectionWithOptions, Width, Words
 
 
 def _odd(number: int) -> int:
@@ -26,7 +26,7 @@ def _odd(number: int) -> int:
 
 FactoryPath = Annotated[
     str,
-    Field(pattern=r"^([A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*)?$"),
+    Field(pattern=f"^({CODE_PATH})?$"),
     Words('text of the form "package.module:function"'),
 ]
 Odd = Annotated[int, Field(ge=1), AfterValidator(_odd), Words("an odd whole number, at least 1")]

@@ -13,9 +13,20 @@ from hpctrain.job.option_words import typed_options
 
 @dataclass(frozen=True)
 class Words:
-    """A readable description that replaces a technical constraint."""
+    """A readable description that replaces a technical constraint. `choices`: words that a typo may have meant."""
 
     text: str
+    choices: tuple[str, ...] = ()
+
+
+CODE_PATH = r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*"
+"""The pattern of "package.module:function"."""
+
+
+def built_in_or_own(names: tuple[str, ...], own: str) -> tuple[Any, Words]:
+    """The annotations of a text that is one of these names, or a user's code. `own`: such as "module:function"."""
+    quoted = ", ".join(f'"{name}"' for name in names)
+    return Field(pattern=f"^({'|'.join(names)}|{CODE_PATH})$"), Words(f'one of {quoted}, or "{own}"', names)
 
 
 FilePath = Annotated[str, AfterValidator(expanduser)]

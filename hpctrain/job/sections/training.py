@@ -13,7 +13,7 @@ from hpctrain.job.sections.conditions import (
     TEXT_TASKS,
 )
 from hpctrain.job.sections.facts import SAFE, Effect, SafeValues, Trait, setting
-from hpctrain.job.sections.section import FilePath, Section, Words
+from hpctrain.job.sections.section import FilePath, Section, Words, built_in_or_own
 
 
 class LossFacts(NamedTuple):
@@ -35,7 +35,10 @@ LOSSES: Mapping[str, LossFacts] = {
     "mse": LossFacts("values"),
     "reconstruction": LossFacts("inputs", ("reconstruction_error",)),
 }
-"""All values of `training.loss` are here."""
+"""The built-in losses."""
+
+_LOSS_NAMES = ("auto", "cross_entropy", "binary_cross_entropy", "mse", "reconstruction")
+_LOSS_PATTERN, _LOSS_WORDS = built_in_or_own(_LOSS_NAMES, "module:function")
 
 
 class EarlyStopping(Section):
@@ -107,14 +110,23 @@ class Training(Section):
     dtype: Literal["float32", "float64"] = setting(
         "float32", description="type of weights, gradients and inputs", effect=Effect.MODEL, privacy=SAFE
     )
-    loss: Literal["auto", "cross_entropy", "binary_cross_entropy", "mse", "reconstruction"] = setting(
+    loss: Annotated[str, _LOSS_PATTERN, _LOSS_WORDS] = setting(
         "auto",
         description="cross_entropy for classes, binary_cross_entropy for one or several labels that are 0 or 1, mse "
-        "for values, reconstruction for the inputs themselves; auto: integers and words are classes, real numbers "
-        "are values, and an autoencoder reconstructs",
+        "for values, reconstruction for the inputs themselves, or your own function; auto: integers and words are "
+        "classes, real numbers are values, and an autoencoder reconstructs",
+        effect=Effect.LOSS,
+        privacy=SafeValues(
+            _LOSS_NAMES, "your own loss could mix the samples of a pass; use a built-in loss, or a task"
+        ),
+        traits=Trait.TUNING,
+    )
+    loss_targets: Literal["auto", "classes", "values"] = setting(
+        "auto",
+        description="what your own training.loss gets as targets; auto: integers and words are classes, real numbers "
+        "are values",
         effect=Effect.LOSS,
         privacy=SAFE,
-        traits=Trait.TUNING,
     )
     label_smoothing: float = setting(
         0.0,

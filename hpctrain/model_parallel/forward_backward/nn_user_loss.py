@@ -84,7 +84,7 @@ class NnUserLoss:
             if isclose(once, float(other), rel_tol=_TOLERANCE):
                 raise ModelError(
                     f"the loss function divides its {name} by the number of samples, but gets only a part of a batch: "
-                    "return sums over the samples. forward_backward() divides them by the size of the global batch"
+                    "return sums over the samples. hpctrain divides them by the size of the global batch"
                 )
         self._sums.add(self._code)
 

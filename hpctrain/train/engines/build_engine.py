@@ -28,7 +28,7 @@ from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.device import use_torch_device
 from hpctrain.run.gpu import use_gpu
-from hpctrain.train.engines.build_loss import build_loss, choose_loss
+from hpctrain.train.engines.build_loss import build_loss, build_own_loss, choose_loss
 from hpctrain.train.engines.engine import TimedEngine
 
 _SHOWN_NAMES = 8  # maximum number of names shown if a pattern matches none
@@ -113,6 +113,8 @@ class EngineBuilder:
     def _torch_loss(self, stage: Stage, name: str) -> Loss:
         from hpctrain.nn.torch_loss import LOSSES
 
+        if name not in LOSSES:
+            return build_own_loss(name, self.samples, stage.classes, is_torch=True)
         split_loss = None
         if stage.classes:
             from hpctrain.model_parallel.tensor.torch_split_classes import split_cross_entropy
@@ -129,9 +131,11 @@ class EngineBuilder:
         from hpctrain.nn.loss import LOSSES, split_cross_entropy
         from hpctrain.train.engines.nn_engine import NnEngine
 
-        loss = build_loss(
-            loss_name, self.training, LOSSES, split_cross_entropy, stage.classes, self.samples.targets.mask
-        )
+        if loss_name in LOSSES:
+            mask = self.samples.targets.mask
+            loss = build_loss(loss_name, self.training, LOSSES, split_cross_entropy, stage.classes, mask)
+        else:
+            loss = build_own_loss(loss_name, self.samples, stage.classes, is_torch=False)
         if self.checks_outputs:
             loss = replace(loss, function=AfterOutputCheck(loss.function, self.samples.num_classes))
         xp = import_module(self.library)

@@ -27,6 +27,8 @@ def choose_loss(wanted: str, settings: Training, data: Dataset) -> str:
 
     Raises SettingsError if it does not fit the targets or the settings.
     """
+    if ":" in wanted:  # the settings have ruled out smoothing and weights, and have said what the targets are
+        return wanted
     usual = "mse" if data.num_classes is None else "cross_entropy"
     name = usual if wanted == "auto" else wanted
     if {LOSSES[name].targets, LOSSES[usual].targets} == {"classes", "values"}:
@@ -129,6 +131,30 @@ def _with_mask(function: Callable[..., Sequence[Any]], exact: float, scale: floa
     return sums
 
 
+def build_own_loss(name: str, samples: Dataset, classes: SplitClasses | None, *, is_torch: bool) -> Loss:
+    """The loss for the user's function "module:function". Raises ModelError. `classes`: see `build_loss`."""
+    from hpctrain.train.engines.own_loss import OwnArrayLoss, OwnTorchLoss
+
+    if classes:
+        raise _split_error(name, classes)
+    if samples.targets.mask is not None:
+        raise ModelError(
+            f'training.loss is "{name}", but only built-in losses leave out the points at which no sample has a '
+            "target: use one of them, or write a task"
+        )
+    has_classes = samples.num_classes is not None
+    function = (OwnTorchLoss if is_torch else OwnArrayLoss)(name, has_classes=has_classes)
+    return Loss(function, ("loss", "accuracy") if has_classes else ("loss",))
+
+
+def _split_error(name: str, classes: SplitClasses) -> ModelError:
+    return ModelError(
+        f"parallel.tensor={classes.axis.size}: each rank only has some outputs of the last layer, but the "
+        f'loss "{name}" needs all: in your own model use column(gather=True) for this layer, otherwise '
+        "parallel.tensor=1"
+    )
+
+
 def build_loss(
     name: str,
     settings: Training,
@@ -145,11 +171,7 @@ def build_loss(
     loss = losses[name]
     if classes:
         if name != "cross_entropy":
-            raise ModelError(
-                f"parallel.tensor={classes.axis.size}: each rank only has some outputs of the last layer, but the "
-                f'loss "{name}" needs all: in your own model use column(gather=True) for this layer, otherwise '
-                "parallel.tensor=1"
-            )
+            raise _split_error(name, classes)
         assert split_cross_entropy is not None
         loss = replace(loss, function=partial(split_cross_entropy, classes=classes))
     if settings.label_smoothing:

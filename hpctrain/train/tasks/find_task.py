@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from hpctrain.base.signatures import signature_of
+from hpctrain.base.user_functions import find_function
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.collectives.group import Group
@@ -13,7 +14,6 @@ from hpctrain.comm.solo import Solo
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job import settings as job
 from hpctrain.layout.rank_group import ALONE, RankGroup
-from hpctrain.models.factory import find_function
 from hpctrain.run_dir.identity import differing_arguments
 from hpctrain.train.task import Task, arguments_of, overrides
 from hpctrain.train.task_arguments import constructor_signature, inherited_signature

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, cast
 
+from hpctrain.base.user_functions import find_function
 from hpctrain.job import settings as job
-from hpctrain.models.factory import find_function
 from hpctrain.train.task_kind import IncludedTask
 
 

@@ -21,7 +21,7 @@ from hpctrain.models.outputs import check_outputs
 from hpctrain.nn.torch_loss import LOSSES
 from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.train.build_model import first_samples
-from hpctrain.train.engines.build_loss import build_loss, choose_loss, reported
+from hpctrain.train.engines.build_loss import build_loss, build_own_loss, choose_loss, reported
 from hpctrain.train.engines.torch_batch_buffers import input_tensor
 from hpctrain.train.outputs import SampleOutputs, host_copy
 from hpctrain.train.task import Task
@@ -71,11 +71,13 @@ class FactoryTask(Task):
 
 
 class BuiltInTerms(LossTerms):
-    """A built-in loss, which sums over the samples itself."""
+    """The loss of `training.loss`, which sums over the samples itself."""
 
     def __init__(self, wanted: str, settings: Training, samples: Dataset) -> None:
         name = choose_loss(wanted, settings, samples)
         self._build = partial(build_loss, name, settings, LOSSES, _split_loss, mask=samples.targets.mask)
+        if name not in LOSSES:
+            self._build = partial(build_own_loss, name, samples, is_torch=True)
         self._num_classes = samples.num_classes
         self._is_checked = False
         self.loss = self._build(None)
