@@ -81,7 +81,7 @@ PUBLIC_METHODS = {
 # The same for the subclasses of these.
 INTERNAL_IN_HELP = {
     nn.Module: {"own_passes", "part", "key", "num_gates"},
-    Optimizer: {"slots", "set_updated_parameters", "move_state", "forget_views", "over", "alone"},
+    Optimizer: {"check_update", "set_updated_parameters", "move_state", "forget_views", "over", "alone"},
 }
 
 
@@ -94,7 +94,7 @@ def sections() -> dict[str, dict[str, Any]]:
     public.update({result.__name__: result for result in RESULTS})
     found = {topic: {name: public[name] for name in names} for topic, names in TOPICS.items()}
     found[LAYERS] = {f"nn.{name}": getattr(nn, name) for name in nn.__all__}
-    found[OPTIMIZERS] = {"Optimizer": Optimizer} | {f"optim.{name}": getattr(optim, name) for name in optim.__all__}
+    found[OPTIMIZERS] = {f"optim.{name}": getattr(optim, name) for name in optim.__all__}
     return found
 
 

@@ -12,6 +12,7 @@ from hpctrain.base.url import is_url
 from hpctrain.job.composition import check_composition
 from hpctrain.job.describe import expected, nearest, setting_facts, written
 from hpctrain.job.fields import check_fields, check_without_fields
+from hpctrain.job.optimizers import optimizers_with
 from hpctrain.job.pretrained import check_mix, check_pretrained
 from hpctrain.job.privacy_rules import check_privacy
 from hpctrain.job.problem import Problem
@@ -255,6 +256,20 @@ def _loss(job: Job) -> Iterator[Problem]:
 
 
 def _optimizer(job: Job) -> Iterator[Problem]:
+    name = job.optimizer.name
+    if job.optimizer.is_own and job.model.engine == "torch":
+        text = (
+            f'optimizer.name is "{name}", but only model.engine numpy and cupy take your own class: for torch, return '
+            "the optimizer from the method optimizer() of a task"
+        )
+        yield Problem(("optimizer.name", "model.engine"), text)
+    if job.optimizer.options and not job.optimizer.is_own:
+        text = f'optimizer.options are passed to your own class, but optimizer.name is "{name}": omit them'
+        yield Problem(("optimizer.options", "optimizer.name"), text)
+    for key in type(job.optimizer).model_fields:
+        if job.optimizer.is_own and optimizers_with(key) and is_set(job, f"optimizer.{key}"):
+            text = f'optimizer.{key} is not passed to your own class "{name}": set optimizer.options.{key} instead'
+            yield Problem((f"optimizer.{key}", "optimizer.name"), text)
     if job.optimizer.name == "nesterov" and not job.optimizer.momentum:
         text = 'optimizer.momentum is 0, but optimizer.name "nesterov" needs it: set a value above 0, or use "sgd"'
         yield Problem(("optimizer.momentum", "optimizer.name"), text)

@@ -18,7 +18,7 @@ from typing import Any
 
 from hpctrain.errors import SettingsError
 
-FREE_OPTIONS = ("task.options.", "model.options.")
+FREE_OPTIONS = ("task.options.", "model.options.", "optimizer.options.")
 
 _TEXTS = {"str", "Path", "PurePath", "PathLike"}
 _NUMBERS = {"int", "float"}

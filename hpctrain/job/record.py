@@ -91,8 +91,8 @@ def record_content(job: Job, asked: Job, job_file: FileSettings | None = None) -
     origin: dict[str, Any] = {"working_directory": str(Path.cwd())}
     if asked.parallel.strategy == "auto":
         origin["parallel"] = asked.parallel.model_dump(exclude_unset=True)
-    words = job.task.words() | job.model.words()
-    for prefix, options in zip(FREE_OPTIONS, (job.task.options, job.model.options), strict=True):
+    words = job.task.words() | job.model.words() | job.optimizer.words()
+    for prefix, options in zip(FREE_OPTIONS, (job.task.options, job.model.options, job.optimizer.options), strict=True):
         words |= {prefix + key: str(value) for key, value in options.items() if value in (inf, -inf)}
     if words:
         origin["words"] = words

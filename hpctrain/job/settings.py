@@ -74,10 +74,10 @@ class Job(Section):
 
     def with_words(self, words: Mapping[str, str]) -> Job:
         """The same job with these `words` of its free options."""
-        job = self.model_copy(update={"task": self.task.model_copy(), "model": self.model.model_copy()})
-        for prefix, section in ("task.", job.task), ("model.", job.model):
-            section._words = {name: word for name, word in words.items() if name.startswith(prefix)}
-        return job
+        sections = {key: getattr(self, key).model_copy() for key in ("task", "model", "optimizer")}
+        for key, section in sections.items():
+            section._words = {name: word for name, word in words.items() if name.startswith(f"{key}.")}
+        return self.model_copy(update=sections)
 
     @property
     def allows_masks_by_pass(self) -> bool:

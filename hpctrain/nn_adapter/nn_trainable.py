@@ -50,6 +50,7 @@ class NnTrainable:
                 f'the optimizer lacks the parameter "{left[0]}": give it model.named_parameters(). To keep some '
                 'weights as they are, set optimizer.lr_factors = {"NAME": 0.0}'
             )
+        optimizers[0].check_update()
         self._model = model
         self.mistake = first_mistake(model) if isinstance(model, Module) else ""
         self._optimizer = optimizer = optimizers[0]

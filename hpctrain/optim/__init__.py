@@ -9,6 +9,7 @@ from hpctrain.base.lazy_names import lazy_getattr
 from hpctrain.job.optimizers import OPTIMIZER_FACTS
 
 _FILES = {name: file for file, name in (facts.array_class.split(":") for facts in OPTIMIZER_FACTS.values())}
+_FILES["Optimizer"] = "optimizer"
 
 __all__ = [*_FILES]
 __getattr__ = lazy_getattr(__name__, _FILES)

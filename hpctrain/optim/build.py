@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
+from functools import partial
+from inspect import isabstract
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
+from hpctrain.base.signatures import signature_of
+from hpctrain.base.user_functions import find_function
+from hpctrain.errors import ModelError
 from hpctrain.optim.optimizer import Optimizer, ValueAndGradient
 
 if TYPE_CHECKING:
@@ -22,11 +27,42 @@ def build_optimizer(settings: job.Optimizer, parameters: Sequence[tuple[str, Val
         settings: the section `optimizer` of a job.
         parameters: names and parameters, as returned by `named_parameters()` of a model.
     """
+    if settings.is_own:
+        return own_optimizer(settings)(parameters)
     options = _options(settings)
     if settings.facts.needs_matrices:
         options["matrices"] = [name for name, parameter in parameters if _is_matrix(parameter, parameter.value)]
     optimizer: Optimizer = resolve_name(f"hpctrain.optim.{settings.facts.array_class}")(parameters, **options)
     return optimizer
+
+
+def own_optimizer(settings: job.Optimizer) -> Callable[..., Optimizer]:
+    """The user's class with its options, which still needs the parameters. Raises ModelError if they do not fit."""
+    kind = find_function("optimizer.name", settings.name)
+    if not (isinstance(kind, type) and issubclass(kind, Optimizer)) or isabstract(kind):
+        raise ModelError(
+            f'optimizer.name "{settings.name}" must be a subclass of hpctrain.optim.Optimizer with a method _update'
+        )
+    if twice := sorted({"lr", "weight_decay"} & settings.options.keys()):
+        raise ModelError(f"optimizer.options has {twice[0]}, which is a setting: set optimizer.{twice[0]} instead")
+    signature = signature_of(kind)
+    options = {"lr": settings.lr, **settings.options_for(signature)}
+    if settings.weight_decay != "auto":
+        options["weight_decay"] = settings.weight_decay
+    try:
+        signature.bind((), **options)
+    except TypeError as error:
+        raise ModelError(
+            f'optimizer.name "{settings.name}" takes {signature}, but gets the parameters and {options}: {error}'
+        ) from None
+    return partial(kind, **options)
+
+
+def slots_per_weight(settings: job.Optimizer) -> int:
+    """The arrays of state for each parameter. A user's class is not called, because it may need some parameters."""
+    if settings.is_own:
+        return len(getattr(find_function("optimizer.name", settings.name), "slots", ()))
+    return len(build_optimizer(settings, []).slots)
 
 
 def _options(settings: job.Optimizer) -> dict[str, Any]:

@@ -18,7 +18,7 @@ import numpy as np
 from hpctrain.arrays.adjacent import joined
 from hpctrain.arrays.fused import Elementwise, fused
 from hpctrain.arrays.library import library_of
-from hpctrain.errors import CheckpointMismatchError
+from hpctrain.errors import CheckpointMismatchError, ModelError
 
 Array = Any
 """A numpy.ndarray or cupy.ndarray. Gradients and state have the dtype of the parameter that they belong to."""
@@ -86,13 +86,43 @@ class _Views(Generic[T]):
 
 
 class Optimizer(ABC):
-    """The base class of the optimizers in `hpctrain.optim`, which all have these attributes and methods.
+    """The base class of the optimizers in `hpctrain.optim`, and of your own optimizers for NumPy and CuPy.
+
+    Your subclass names its `slots`, and implements `_update(self, value, gradient, slots, scratch, lr)`. It then works
+    with shards and stages, and resumes on any number of ranks.
+
+    `_update` gets arrays with one dimension: some weights, their gradient, a list with the array of each slot, and
+    `scratch`, which is temporary memory. The arrays may hold a part of a parameter, or several parameters, and a step
+    makes several calls. So the new value of a weight may depend only on that weight, on its gradient and its slots, on
+    `lr`, on `self.num_steps` and on your options. Change `value` and the slots in place, and do not change `gradient`.
+
+    Before the first step, `_update` is tried on made-up numbers. ModelError is raised if it uses norms or means, draws
+    random numbers, keeps state outside its slots, or does not work in place. Do not override `step`.
+
+    Args:
+        parameters: pairs of a name and a `Parameter`, as `model.named_parameters()` returns them.
+        lr: the learning rate.
+        weight_decay: this multiple of the weights is added to the gradient before `_update` gets it.
 
     Attributes:
         lr: the learning rate. For a schedule, assign a new value before each step.
         lr_factors: a dict with factors of `lr` for single parameters, by the name of the parameter.
         parameters: the (name, `Parameter`) pairs that the optimizer updates.
-        num_steps: the number of steps that the optimizer has made.
+        num_steps: the number of steps that the optimizer has made. In `_update`, it includes the current step.
+        slots: a class attribute with the names of the arrays of state for each parameter. The arrays begin as zeros.
+
+    Example:
+        class Signum(hpctrain.optim.Optimizer):
+            slots = ("mean",)
+
+            def _update(self, value, gradient, slots, scratch, lr):
+                (mean,) = slots
+                mean += 0.1 * (gradient - mean)
+                value -= lr * np.sign(mean)
+
+        layer = hpctrain.nn.Linear(np, 4, 2)
+        optimizer = Signum(layer.named_parameters(), lr=0.01)
+        optimizer.step()
     """
 
     slots: ClassVar[tuple[str, ...]] = ()  # names of the state arrays of each parameter, as torch calls them
@@ -111,7 +141,27 @@ class Optimizer(ABC):
         self._state: dict[str, Array] = {}
         self._pre_hooks: OrderedDict[object, StepHook] = OrderedDict()
         self._post_hooks: OrderedDict[object, StepHook] = OrderedDict()
+        self._needs_check = not type(self)._update.__module__.startswith("hpctrain.")
         self.set_updated_parameters(parameters)
+
+    def check_update(self) -> None:
+        """Internal: raise ModelError if the `_update` of a user's class would depend on the ranks, or on a resume."""
+        if not (self._needs_check and self.parameters):
+            return
+        from hpctrain.optim.update_trial import mistake_in_update
+
+        if isinstance(self.slots, str) or len(self._state) != len(self.slots) * len(self.parameters):
+            mistake = 'must have a tuple of different names as its class attribute slots, such as slots = ("mean",)'
+        elif type(self).step is not Optimizer.step:
+            mistake = (
+                "overrides step(), where a rank may have only parts of the gradients, and whose state is not saved: "
+                "use self.num_steps in _update as the count of steps, and distribute(..., clip_norm=...) to clip"
+            )
+        else:
+            mistake = mistake_in_update(self, like=self.parameters[0][1].value)
+        if mistake:
+            raise ModelError(f"the optimizer {type(self).__name__} {mistake}")
+        self._needs_check = False
 
     def set_updated_parameters(self, parameters: Sequence[tuple[str, ValueAndGradient]]) -> None:
         """Internal: update these parameters from now on, each as a whole.
@@ -153,6 +203,8 @@ class Optimizer(ABC):
 
         After `distribute`, all ranks must call this.
         """
+        if self._needs_check:
+            self.check_update()
         for hook in tuple(self._pre_hooks.values()):
             hook(self, (), {})
         self.num_steps += 1
@@ -270,7 +322,7 @@ class Optimizer(ABC):
         """
         other = copy.copy(self)
         Optimizer.__init__(other, parameters, self.lr, self.weight_decay)
-        other.lr_factors = self.lr_factors
+        other.lr_factors, other._needs_check = self.lr_factors, self._needs_check
         return other
 
     def register_step_pre_hook(self, hook: StepHook) -> RemovableHandle:

@@ -20,7 +20,7 @@ from hpctrain.job.settings import Job
 from hpctrain.layout.slabs import WHOLE
 from hpctrain.models.build import build_nn, built_in_model, built_in_size
 from hpctrain.models.model_size import SizeCheck
-from hpctrain.optim.build import build_optimizer
+from hpctrain.optim.build import slots_per_weight
 from hpctrain.train.engines.build_engine import Build, EngineBuilder
 from hpctrain.train.engines.engine import TimedEngine
 
@@ -103,7 +103,7 @@ class BuiltInWorkload:
 
     def optimizer_slots(self, engine: TimedEngine) -> float:
         """As the settings say."""
-        return len(build_optimizer(self._builder.optimizer, []).slots)
+        return slots_per_weight(self._builder.optimizer)
 
     def release_weights(self) -> Sequence[Callable[[], object]]:
         """No code of a user could keep them."""

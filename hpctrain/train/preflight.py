@@ -13,6 +13,7 @@ from hpctrain.job.settings import Job
 from hpctrain.launch.user_key import checked_keyring
 from hpctrain.models.build import check_shape
 from hpctrain.models.factory import check_factory
+from hpctrain.optim.build import own_optimizer
 from hpctrain.parallel.plan import Plan, check_schedule, micro_batches_of
 from hpctrain.run.start.choose_services import check_installed
 from hpctrain.train.build_model import check_sequences
@@ -61,6 +62,9 @@ def check_packages(job: Job, on_gpus: bool) -> None:
     if job.has_own_loss:
         with _importing("training.loss", job.training.loss, on_gpus):
             find_loss(job.training.loss, is_torch=job.model.engine == "torch")
+    if job.optimizer.is_own:
+        with _importing("optimizer.name", job.optimizer.name, on_gpus):
+            own_optimizer(job.optimizer)
     setting, factory = ("task.factory", job.task.factory) if job.task.factory else ("model.factory", job.model.factory)
     if not factory:
         return

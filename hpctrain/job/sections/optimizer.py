@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from math import inf
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
 from hpctrain.job.optimizers import OPTIMIZER_FACTS, OptimizerFacts, optimizers_with
 from hpctrain.job.sections.facts import SAFE, Effect, setting
-from hpctrain.job.sections.section import Section, Words
+from hpctrain.job.sections.section import SectionWithOptions, Words, built_in_or_own
 
-if TYPE_CHECKING:
-    OptimizerName = str
-else:
-    OptimizerName = Literal[*OPTIMIZER_FACTS]
+_NAME_PATTERN, _NAME_WORDS = built_in_or_own((*OPTIMIZER_FACTS,), "module:Class")
 
 Momentum = Annotated[
     Literal["auto"] | Annotated[float, Field(ge=0.0, lt=1.0)],
@@ -32,14 +29,22 @@ def _usual_decays() -> str:
     return ", ".join([*usual, "0 for the others"])
 
 
-class Optimizer(Section):
+class Optimizer(SectionWithOptions):
     """The optimizer. Its defaults are those of torch.optim."""
 
-    name: OptimizerName = setting(
+    name: Annotated[str, _NAME_PATTERN, _NAME_WORDS] = setting(
         "adam",
-        description="update rule; muon: for matrices, with adamw for all other weights",
+        description="update rule; muon: for matrices, with adamw for all other weights. On NumPy and CuPy also your "
+        "own subclass of hpctrain.optim.Optimizer",
         effect=Effect.TRAINING,
         privacy=SAFE,
+    )
+    options: dict[str, Any] = setting(
+        {},
+        description="keyword arguments for your own class in optimizer.name, besides lr and weight_decay",
+        effect=Effect.TRAINING,
+        privacy=SAFE,
+        max_entries=10_000,
     )
     lr: float = setting(1e-3, gt=0.0, description="learning rate", effect=Effect.TRAINING, privacy=SAFE, limit=inf)
     lr_factors: Annotated[
@@ -102,6 +107,11 @@ class Optimizer(Section):
     )
 
     @property
+    def is_own(self) -> bool:
+        """Whether `name` is a user's class."""
+        return ":" in self.name
+
+    @property
     def facts(self) -> OptimizerFacts:
-        """The row of `name` in the table of optimizers."""
-        return OPTIMIZER_FACTS[self.name]
+        """The row of `name` in the table of optimizers. A user's class takes none of the special settings."""
+        return OptimizerFacts("", "") if self.is_own else OPTIMIZER_FACTS[self.name]

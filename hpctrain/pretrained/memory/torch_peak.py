@@ -12,7 +12,7 @@ from hpctrain.job.levers import chosen_levers, excluded_levers
 from hpctrain.job.settings import Job
 from hpctrain.layout.buckets import BucketParameter, cut_buckets
 from hpctrain.layout.rank_group import ALONE
-from hpctrain.optim.build import build_optimizer
+from hpctrain.optim.build import slots_per_weight
 from hpctrain.parallel.adapters.torch_step_rounds import NUM_ROUNDS
 from hpctrain.parallel.data.gradient_sync.gradient_sync import BUCKETS_IN_BACKWARD, BUCKETS_ON_DEVICE
 from hpctrain.parallel.plan import DEFAULT_BUCKET_BYTES, DEVICE_BUCKET_BYTES, Plan
@@ -69,7 +69,7 @@ class PeakForecast:
         return {
             "weights": owned_bytes + frozen * narrow / shards if shard == "parameters" else weights,
             "gradients": owned_bytes if shard in ("gradients", "parameters") else trained * narrow,
-            "optimizer": owned_bytes * len(build_optimizer(job.optimizer, []).slots),
+            "optimizer": owned_bytes * slots_per_weight(job.optimizer),
             "average of weights": averaged if job.training.ema else 0,
         }
 

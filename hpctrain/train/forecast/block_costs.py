@@ -26,7 +26,7 @@ from hpctrain.layout.layer_exchanges import LayerExchange
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.schedules.cut import BlockCost
 from hpctrain.models.model_size import BlockSize, ModelSize
-from hpctrain.optim.build import build_optimizer
+from hpctrain.optim.build import slots_per_weight
 from hpctrain.parallel.precision import Precision
 from hpctrain.train.engines.build_engine import Build
 from hpctrain.train.engines.engine import TimedEngine
@@ -227,7 +227,7 @@ def costs_of_shapes(
     training: Training, optimizer: Optimizer, mesh: Mesh, model: ModelSize, num_weights: Sequence[int], num_samples: int
 ) -> list[BlockCost]:
     """The bytes of each block on a rank, which has `num_weights` of it. Its seconds are only a measure of its work."""
-    itemsize, num_slots = np.dtype(training.dtype).itemsize, len(build_optimizer(optimizer, []).slots)
+    itemsize, num_slots = np.dtype(training.dtype).itemsize, slots_per_weight(optimizer)
     of_number = num_samples * (itemsize if training.precision == "full" else 2) / mesh.axes["domain"]
     blocks = model.blocks if len(model.blocks) == len(num_weights) else [BlockSize(0)] * len(num_weights)
     costs = []

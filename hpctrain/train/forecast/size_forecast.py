@@ -16,7 +16,7 @@ from hpctrain.job.settings import Optimizer, Parallel, Training
 from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.layout.mesh import Mesh
 from hpctrain.models.model_size import ModelSize
-from hpctrain.optim.build import build_optimizer
+from hpctrain.optim.build import slots_per_weight
 from hpctrain.parallel.plan import Plan, micro_batches_of
 from hpctrain.train.forecast.workload import SampleSizes
 
@@ -64,7 +64,7 @@ def least_memory(
     stage = ("none", "optimizer", "gradients", "parameters").index(parallel.shard)
     holders = parallel.num_shards(holders, ranks_per_node)
     has_one_optimizer = stage > 0 or (facts.is_exact and not facts.shares_memory)  # on rank 0, or on servers
-    trained, num_slots = model.trained / parts, len(build_optimizer(optimizer, []).slots)
+    trained, num_slots = model.trained / parts, slots_per_weight(optimizer)
     if optimizer.facts.needs_matrices:  # matrices have only a momentum
         num_slots = 1
     return LeastMemory(

@@ -184,7 +184,7 @@ def test_every_optimizer_is_in_the_table() -> None:
         for name, value in vars(import_module(f"hpctrain.optim.{module.name}")).items():
             if isinstance(value, type) and issubclass(value, Optimizer) and not isabstract(value):
                 defined.add(name)
-    assert defined == {*hpctrain.optim.__all__}, "each needs a row in hpctrain/job/optimizers.py"
+    assert {*defined, "Optimizer"} == {*hpctrain.optim.__all__}, "each needs a row in hpctrain/job/optimizers.py"
 
 
 @pytest.mark.parametrize("name", OPTIMIZER_FACTS)
