@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
+from hpctrain.data.description import NO_VALIDATION
 from hpctrain.job.composition import check_composition
 from hpctrain.job.settings import Job
 from hpctrain.launch.host import bfloat16_instructions
@@ -30,8 +31,8 @@ from hpctrain.train.rate_factor import note_on_rate, replicas_of_rate
 from hpctrain.train.resume import position_keys
 from hpctrain.train.scores.score import Scorer
 from hpctrain.train.small_products import keep_torch_if_small
-from hpctrain.train.summary import data_rows
 from hpctrain.train.task import Task
+from hpctrain.train.task_kind import kind_of
 from hpctrain.train.tasks.built_in_task import BuiltInTask
 from hpctrain.train.trainer import Trainer
 
@@ -126,7 +127,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         model_state=part.model_state,
         model_name=part.model_name,
         numbers=part.numbers,
-        data_rows=data_rows(job, part.data),
+        data_rows=_data_rows(job, part.data),
         has_own_model=job.has_own_model,
         scorer=scorer,
         canary=canary,
@@ -157,6 +158,24 @@ def workload_alone(job: Job) -> AbstractContextManager[Workload]:
 
         return factory_workload(job, data, Group(Solo()))
     return nullcontext(BuiltInWorkload(job, data, Group(Solo())))
+
+
+def _data_rows(job: Job, data: Any) -> tuple[str, str]:
+    """What is done to the inputs of the `TrainingData`, and where their validation samples come from."""
+    if not job.has_task:
+        return data.inputs, data.validation
+    settings, inputs = job.data, "as the task prepares them"
+    if job.task.factory:
+        inputs, validation = "as the task's datasets() gives them", "the second data set of the task's datasets()"
+    elif path := settings.test_path or kind_of(data.task).found_test_path:
+        validation = path
+    elif settings.test_select:
+        validation = "the part of the data that data.test_select names"
+    else:
+        validation = (
+            f"held out from the data (data.split={settings.split}, data.test_fraction={settings.test_fraction:g})"
+        )
+    return inputs, NO_VALIDATION if data.test is None else validation
 
 
 def _unused_arithmetic(job: Job, engine: Engine) -> list[str]:

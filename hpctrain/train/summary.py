@@ -8,13 +8,10 @@ from typing import Any
 import numpy as np
 
 from hpctrain.comm.operation import Op
-from hpctrain.data.description import NO_VALIDATION
-from hpctrain.job.settings import Job
 from hpctrain.parallel.memory import is_torch
 from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run.summary import facts_of_world, summary_of_model
 from hpctrain.run.timing.pipeline_bubble import Bubble
-from hpctrain.train.task_kind import kind_of
 from hpctrain.train.trainer import Trainer
 
 
@@ -42,24 +39,6 @@ def run_info(trainer: Trainer, notes: tuple[str, ...]) -> RunInfo:
         startup_slowest_seconds=dict(zip(run.startup.seconds, slowest, strict=True)),
         **facts_of_world(run.session.world, trainer.synchronizer),
     )
-
-
-def data_rows(job: Job, data: Any) -> tuple[str, str]:
-    """What is done to the inputs of the `TrainingData`, and where their validation samples come from."""
-    if not job.has_task:
-        return data.inputs, data.validation
-    settings, inputs = job.data, "as the task prepares them"
-    if job.task.factory:
-        inputs, validation = "as the task's datasets() gives them", "the second data set of the task's datasets()"
-    elif path := settings.test_path or kind_of(data.task).found_test_path:
-        validation = path
-    elif settings.test_select:
-        validation = "the part of the data that data.test_select names"
-    else:
-        validation = (
-            f"held out from the data (data.split={settings.split}, data.test_fraction={settings.test_fraction:g})"
-        )
-    return inputs, NO_VALIDATION if data.test is None else validation
 
 
 def _own_products(trainer: Trainer) -> str:

@@ -9,6 +9,7 @@ import pytest
 from gpu_ranks import GpuRanks, finish, start
 from libraries import ON_STAND_IN
 from support import own_layers
+from support.id_models import write_sites
 from support.run_files import summary
 
 import hpctrain
@@ -44,6 +45,18 @@ def counts(cupy_library):
         pass
     if found.waits is None:
         pytest.skip("a real GPU does not count waits")
+
+
+def test_ids_an_own_loss_and_an_own_optimizer(two, tmp_path):
+    write_sites(tmp_path / "sites.npz", has_classes=True)
+    job = *JOB, "data.source=npy", f"data.path={tmp_path / 'sites.npz'}", "model.factory=support.id_models:network"
+    expected = two.call(cases.job, tmp_path / "numpy", *job, NUMPY, "training.max_steps=5")
+    job += CUPY, "training.loss=support.own_losses:softmax", "optimizer.name=support.own_optimizers:PlainAdam"
+    two.call(cases.job, tmp_path / "cupy", *job, "parallel.pipeline=2", "training.max_steps=3")
+    mesh = "parallel.pipeline=1", "parallel.shard=optimizer"
+    resumed = two.call(cases.job, tmp_path / "cupy", *job, *mesh, "training.max_steps=5")
+    assert resumed.device.startswith("cuda")
+    assert resumed.losses == pytest.approx(expected.losses, rel=1e-8)
 
 
 @pytest.mark.parametrize("stages", [1, 2])

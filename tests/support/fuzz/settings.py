@@ -28,6 +28,7 @@ def _change_setting(tables: dict, random: Random) -> dict:
         return change_tree(tables, random)
     section, key, field = random.choice(_SETTINGS)
     choices = [choice for choice in get_args(field.annotation) if isinstance(choice, str)]
+    choices += [choice for entry in field.metadata for choice in getattr(entry, "choices", ())]
     value = random.choice(choices) if choices else similar(field.get_default(), random)
     if isinstance(field.get_default(), list | dict):
         value = random.choice(([value], [value, value], {random.choice(("r", "targets", "patience")): value}))

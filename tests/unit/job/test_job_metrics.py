@@ -1,7 +1,5 @@
 from __future__ import annotations
 
-from typing import get_args
-
 import pytest
 
 from hpctrain.job.load import load_job
@@ -28,7 +26,7 @@ def test_the_setting_and_both_libraries_have_the_same_losses() -> None:
     known = {name: ("loss", *facts.metrics) for name, facts in training.LOSSES.items()}
     for losses in (LOSSES, torch_loss.LOSSES):
         assert {name: loss.metrics for name, loss in losses.items()} == known
-    assert {*get_args(training.Training.model_fields["loss"].annotation)} == {"auto", *known} - {"adversarial"}
+    assert {*training._LOSS_NAMES} == {"auto", *known} - {"adversarial"}
     assert {metric for metrics in known.values() for metric in metrics} <= {*METRICS}
 
 
