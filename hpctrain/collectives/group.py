@@ -243,10 +243,15 @@ class Group:
             assert mean == (world.size - 1) / 2
         """
         target = array if out is None else out
-        if type(target) is not np.ndarray:
-            library_of(target).mark_changed(target)
-        if self._all_reducer.run_plan(array, target, op, algorithm):
-            return target
+        try:
+            if type(target) is not np.ndarray:
+                library_of(target).mark_changed(target)
+            if self._all_reducer.run_plan(array, target, op, algorithm):
+                return target
+        except (TypeError, CommunicationError):
+            # With the arguments of mpi4py, such as (MPI.IN_PLACE, array), the message about `op` says what to write.
+            Op.named(op)
+            raise
         operation = Op.named(op)
         check_readable("all_reduce", array)
         if out is not None:

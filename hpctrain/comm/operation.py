@@ -67,9 +67,9 @@ class Op(Enum):
         """The operation with this name; raises CommunicationError with the allowed names."""
         if name.__class__ is cls:
             return name
-        op = _NAMED.get(name)
+        op = _NAMED.get(name) if isinstance(name, str) else None
         if op is None:
-            raise CommunicationError(f'unknown operation "{name}": use one of {", ".join(op.value for op in cls)}')
+            raise CommunicationError(_unknown(name))
         return op
 
     @property
@@ -99,6 +99,19 @@ class Op(Enum):
 
 
 _NAMED: Mapping[str | Op, Op] = {name: op for op in Op for name in (op, op.value)}
+
+
+def _unknown(name: Any) -> str:
+    """The message for a wrong operation. Two of them are habits from mpi4py."""
+    names = ", ".join(op.value for op in Op)
+    if type(name).__module__.startswith("mpi4py"):
+        return f'op is an object of mpi4py, but must be a name, such as "max" for MPI.MAX: use one of {names}'
+    if hasattr(name, "shape"):
+        return (
+            "the second argument is an array, but must be the operation. Unlike mpi4py's Allreduce(send, receive), "
+            "write all_reduce(array) to sum in place, or all_reduce(send, out=receive)"
+        )
+    return f'unknown operation "{name}": use one of {names}'
 
 
 @cache

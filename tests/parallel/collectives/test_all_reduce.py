@@ -182,6 +182,21 @@ def test_who_has_started_an_async_one_goes_on_before_others_start(group: Group) 
     np.testing.assert_array_equal(array, group.size)
 
 
+@pytest.mark.needs_mpi
+def test_the_arguments_of_mpi4py_are_told_what_to_write(group: Group) -> None:
+    from mpi4py import MPI
+
+    send, receive = np.ones(3), np.zeros(3)
+    for call in (group.all_reduce, group.all_reduce_async, group.reduce_scatter):
+        with pytest.raises(CommunicationError, match=r'such as "max" for MPI\.MAX'):
+            call(send, MPI.MAX)
+        with pytest.raises(CommunicationError, match=r"all_reduce\(send, out=receive\)"):
+            call(send, receive)
+    with pytest.raises(CommunicationError, match=r"all_reduce\(array\) to sum in place"):
+        group.all_reduce(MPI.IN_PLACE, send)
+    assert group.all_reduce(send, out=receive).tolist() == [group.size] * 3
+
+
 def test_unknown_names_are_told_the_allowed_ones(group: Group) -> None:
     with pytest.raises(CommunicationError, match="use one of auto, native, ring, naive"):
         group.all_reduce(np.zeros(1), algorithm="rings")
