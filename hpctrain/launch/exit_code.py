@@ -6,14 +6,17 @@ import dis
 import sys
 import threading
 from functools import wraps
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, NoReturn
+
+_SPARE_TOOLS = 4, 3  # the other ids of `sys.monitoring` are for debuggers, coverage, profilers and optimizers
 
 
 class ExitCode:
     """Knows the code of a program that has run to its last line, or that calls `sys.exit` from now on.
 
-    It cannot know that of `raise SystemExit(3)`, or of `sys.exit(main())`, which has looked up `exit` before.
+    From Python 3.12 on, it also knows that of `raise SystemExit(3)`, and of `sys.exit(main())`, which has looked up
+    `exit` before.
     """
 
     def __init__(self) -> None:
@@ -24,10 +27,29 @@ class ExitCode:
         @wraps(original)
         def exit(status: Any = None, /) -> NoReturn:
             if threading.current_thread() is threading.main_thread():
-                self._requested = status if isinstance(status, int) else int(status is not None)
+                self._requested = _code_of(status)
             original(status)
 
         sys.exit = exit
+        if self._program is not None:
+            self._watch_unwinding(self._program.f_code)
+
+    def _watch_unwinding(self, program: CodeType) -> None:
+        """Note the SystemExit that leaves the program. Python calls back only if an exception leaves a function."""
+        monitoring = getattr(sys, "monitoring", None)
+        if monitoring is None:
+            return
+
+        def on_unwind(code: CodeType, offset: int, error: BaseException) -> None:
+            if code is program and isinstance(error, SystemExit):
+                self._requested = _code_of(error.code)
+
+        for tool in _SPARE_TOOLS:
+            if monitoring.get_tool(tool) is None:
+                monitoring.use_tool_id(tool, "hpctrain")
+                monitoring.register_callback(tool, monitoring.events.PY_UNWIND, on_unwind)
+                monitoring.set_events(tool, monitoring.events.PY_UNWIND)
+                return
 
     def take(self) -> int | None:
         """The code, or None if it is unknown. Call it once, when the program has ended."""
@@ -35,6 +57,11 @@ class ExitCode:
         if program is not None and dis.opname[program.f_code.co_code[program.f_lasti]].startswith("RETURN_"):
             return 0
         return self._requested
+
+
+def _code_of(status: object) -> int:
+    """The exit code for the argument of `sys.exit`, which may also be None or a message."""
+    return status if isinstance(status, int) else int(status is not None)
 
 
 def _outermost_frame() -> FrameType | None:

@@ -17,7 +17,8 @@ atexit.register(lambda: print(code.take()))
         ("with contextlib.suppress(SystemExit): sys.exit(2)", 0, 0),
         ("with contextlib.nullcontext(): sys.exit(3)", 3, 3),
         ("sys.exit('no data')", 1, 1),
-        ("raise SystemExit(4)", None, 4),
+        ("raise SystemExit(4)", 4 if hasattr(sys, "monitoring") else None, 4),
+        ("sys.exit.__wrapped__(None)", 0 if hasattr(sys, "monitoring") else None, 0),
         ("1 / 0", None, 1),
     ],
 )
