@@ -83,7 +83,7 @@ def distribute(
             ranks that need them. In a torch module, `p.grad` still behaves like the whole mean. But each use of it,
             such as `p.grad.norm()`, is then a collective operation, which all ranks must call. See docs/own_loop.md.
             Pipelines, placements, sharded gradients or parameters of a torch module, and "fp16_mixed" always work as
-            with False.
+            with False. In a model of `hpctrain.nn`, `gradient` then has only this rank's share: clip with `clip_norm`.
         clip_norm: the largest allowed norm of the averaged gradient of all parameters. 0 means no clipping.
         placements: with `tensor=2` or more, a dict that says how each layer is split among ranks, such as
             `{"blocks.*.expansion": column(), "blocks.*.projection": row()}`. See docs/tensor.md. Default: what the

@@ -28,7 +28,8 @@ class OnOtherStage:
     def _refuse(self, *arguments: Any, **options: Any) -> NoReturn:
         raise ModelError(
             f'the weights "{self._name}" are on another stage of the pipeline: compute with '
-            "hpctrain.forward_backward() or hpctrain.predict(), or let all ranks enter hpctrain.consensus(model)"
+            "hpctrain.forward_backward() or hpctrain.predict(), or let all ranks enter hpctrain.consensus(model). "
+            "To clip gradients, use distribute(..., clip_norm=...)"
         )
 
     def __getattr__(self, name: str) -> NoReturn:
