@@ -48,7 +48,10 @@ class Embedding(Module):
     def _checked(self, tokens: Array) -> tuple[Array, Change]:
         """Tokens that exist, and a function for their vectors."""
         if tokens.dtype.kind not in "iu":
-            raise ModelError(f'an embedding got tokens of {tokens.dtype}, but needs integers: use astype("int64")')
+            raise ModelError(
+                f'an embedding got tokens of {tokens.dtype}, but needs integers: use astype("int64"). In a job, set '
+                "takes_ids = True on the model, so that it gets the integers of the data"
+            )
         if tokens.dtype != "int64":  # the index of an element of the table would overflow
             tokens = tokens.astype("int64")
         is_known = (tokens >= 0) & (tokens < self._num_tokens)

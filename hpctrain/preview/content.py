@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -41,7 +41,7 @@ def preview_of(job: Job) -> Preview:
 
 
 def _of_files(job: Job) -> Preview:
-    data = JobData.of(job, keeps_test_reader=True).open_alone()
+    data = replace(JobData.of(job, keeps_test_reader=True), takes_ids=partial(_takes_ids, job)).open_alone()
     reader = data.train_reader
     maps = first_maps(reader) if reader and not job.draws else []
 
@@ -124,3 +124,16 @@ def _array_in_words(array: Any) -> str:
         if values.dtype.kind in "fiu":
             text += f" (from {np.fmin.reduce(values):.4g} to {np.fmax.reduce(values):.4g})"  # without masked points
     return text
+
+
+def _takes_ids(job: Job, sample_shape: tuple[int, ...], num_outputs: int) -> bool:
+    """A login node has no GPU, so a model for CuPy is created with NumPy, as `load_model` does it."""
+    if not job.model.factory or job.model.engine == "torch":
+        return False
+    from hpctrain.train.build_model import model_takes_ids
+
+    on_cpu = job.model_copy(update={"model": job.model.model_copy(update={"engine": "numpy"})})
+    try:
+        return model_takes_ids(on_cpu, sample_shape, num_outputs)
+    except Exception:  # the factory may need CuPy itself, and the data are worth seeing without a model
+        return False
