@@ -13,6 +13,7 @@ from hpctrain.arrays.library import namespace_of
 from hpctrain.nn.module import Array, ArrayModule
 
 _BAND_BYTES = 2**22
+_WHOLE_BYTES = 2**24  # up to this size, the matrix is one band, which the backward pass need not make again
 
 
 class Canvas(NamedTuple):
@@ -79,5 +80,5 @@ def patches(image: Array, canvas: Canvas, size: int, stride: int, *, xp: ArrayMo
 
 def bands(rows: int, row_bytes: int) -> list[slice]:
     """Divides the rows of windows."""
-    step = max(_BAND_BYTES // max(row_bytes, 1), 1)
+    step = rows if rows * row_bytes <= _WHOLE_BYTES else max(_BAND_BYTES // row_bytes, 1)
     return [slice(start, min(start + step, rows)) for start in range(0, rows, step)]

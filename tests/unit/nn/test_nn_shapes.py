@@ -92,6 +92,7 @@ def _piece_sizes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
     if request.param == "in pieces":
         monkeypatch.setattr(cache_pieces, "PIECE_BYTES", 90)
         monkeypatch.setattr(patches, "_BAND_BYTES", 4000)
+        monkeypatch.setattr(patches, "_WHOLE_BYTES", 0)
         monkeypatch.setattr(table_rows, "_PIECE", 7)
         monkeypatch.setattr(attention, "HOST_BAND", 3)
 
