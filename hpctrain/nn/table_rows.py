@@ -1,5 +1,7 @@
-"""Adds vectors to rows of a table, for `embedding.py`. The order of the additions is fixed, so every run has the same
-bits. CuPy's `add.at` would add in a random order.
+"""Adds vectors to rows of a table, for `embedding.py`.
+
+The order of the additions is fixed, so every run has the same bits. CuPy's `add.at` adds in a random order, so float32
+and float64 have kernels of their own.
 """
 
 from __future__ import annotations
@@ -7,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpctrain.arrays.fused import Elementwise, fused
-from hpctrain.arrays.library import namespace_of
+from hpctrain.arrays.library import gpu_arrays_of, namespace_of
 from hpctrain.nn.module import Array, ArrayModule
 
 _PIECE = 32_768  # elements that the host adds at a time, so that their indices stay in a core's cache
@@ -54,7 +56,7 @@ def _kernels(table: Array, rows: Array, vectors: Array) -> None:
 @fused(_kernels)
 def add_to_rows(table: Array, rows: Array, vectors: Array, *, xp: ArrayModule) -> None:
     """Add each of the vectors, (n, width), to its row, (n,) int64. A row may get several."""
-    if not table.flags.c_contiguous:
+    if gpu_arrays_of(table) or not table.flags.c_contiguous:  # on a GPU, only for dtypes that have no kernel
         xp.add.at(table, rows, vectors)
         return
     # NumPy's `add.at` is many times faster for single elements than for whole rows.

@@ -61,3 +61,6 @@ void call(void (*kernel)(Types...), void** parameters, long* moved, Places<Place
 template <class... Types> void call(void (*kernel)(Types...), void** parameters, long* moved) {
     call(kernel, parameters, moved, Places<__integer_pack(sizeof...(Types))...>{});
 }
+
+// One thread runs a kernel, so a plain addition is atomic.
+template <class T> T atomicAdd(T* place, T value) { const T before = *place; *place += value; return before; }
