@@ -18,7 +18,7 @@ def joined(rows: Sequence[Row]) -> Sequence[Row]:
     if not rows or package_of(rows[0][0]) not in ("numpy", "cupy"):  # other arrays do not show their addresses
         return rows
     runs: list[list[Row]] = []
-    for row in sorted((row for row in rows if row[0].size), key=lambda row: _address(row[0])):
+    for row in sorted((row for row in rows if row[0].size), key=lambda row: address_of(row[0])):
         if runs and all(map(_are_adjacent, runs[-1][-1], row)):
             runs[-1].append(row)
         else:
@@ -28,10 +28,13 @@ def joined(rows: Sequence[Row]) -> Sequence[Row]:
 
 def _are_adjacent(first: Any, second: Any) -> bool:
     are_alike = first.dtype == second.dtype and first.flags.c_contiguous and second.flags.c_contiguous
-    return bool(are_alike and _memory(first) is _memory(second) and _address(first) + first.nbytes == _address(second))
+    return bool(
+        are_alike and _memory(first) is _memory(second) and address_of(first) + first.nbytes == address_of(second)
+    )
 
 
-def _address(array: Any) -> int:
+def address_of(array: Any) -> int:
+    """That of the first element of an array of NumPy or CuPy."""
     return int(array.ctypes.data if isinstance(array, np.ndarray) else array.data.ptr)
 
 

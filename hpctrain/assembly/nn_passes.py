@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from operator import itemgetter
 from typing import Any
@@ -12,6 +12,7 @@ from hpctrain.arrays.nest import map_arrays
 from hpctrain.data.batch import Batch
 from hpctrain.data.stored_inputs import StoredInputs
 from hpctrain.layout.slabs import WHOLE, DomainPart
+from hpctrain.nn.batch_norm import Replicas
 from hpctrain.nn.dropout import Dropout
 from hpctrain.nn.experts import Experts
 from hpctrain.nn.loss import Loss
@@ -39,10 +40,31 @@ class NnPass:
     kept: Any = None
 
 
+class BufferCopies:
+    """The buffers of a model before some passes, to undo what these have changed."""
+
+    def __init__(self, model: Module) -> None:
+        self.arrays = [array for _, array in model.named_buffers()]
+
+    def take(self) -> None:
+        """Copy them."""
+        self._copies = [array.copy() for array in self.arrays]
+
+    def put_back(self) -> None:
+        """Restore them."""
+        for array, copy in zip(self.arrays, self._copies, strict=True):
+            array[...] = copy
+
+
 class NnChunks:
-    """Implements `Chunks`; `xp` is the library of the model."""
+    """Implements `Chunks`; `xp` is the library of the model.
+
+    Attributes:
+        norm_replicas: set it if BatchNorm layers use the samples of all replicas.
+    """
 
     joins_samples = False
+    norm_replicas: Replicas | None = None
 
     def __init__(
         self, model: Any, xp: Any, loss: Loss, chunks: Mapping[int, Module] | None = None, domain: DomainPart = WHOLE
@@ -74,9 +96,19 @@ class NnChunks:
             return array.on_device(self._xp.asarray, lambda values, dtype: values.astype(dtype, copy=False))
         return self._xp.asarray(array)
 
-    def unobserved(self) -> AbstractContextManager[object]:
-        """Does nothing: these layers have no running statistics."""
-        return nullcontext()
+    @contextmanager
+    def unobserved(self) -> Iterator[None]:
+        """Afterwards the buffers are as before."""
+        buffers, replicas = BufferCopies(self.model), self.norm_replicas
+        buffers.take()
+        if replicas:
+            replicas.has_samples = False
+        try:
+            yield
+        finally:
+            buffers.put_back()
+            if replicas:
+                replicas.has_samples = True
 
     def loss(self, forward_pass: NnPass) -> Sequence[Any]:
         """Also computes its gradient."""

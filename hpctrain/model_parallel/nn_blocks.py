@@ -12,10 +12,12 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Parts
 from hpctrain.model_parallel.pipeline.nn_shared_dropout import with_shared_dropout
 from hpctrain.model_parallel.placements import LayerPlacement
+from hpctrain.nn.batch_norm import BatchNorm
 from hpctrain.nn.module import Module, Parameter
 from hpctrain.nn.own_model import named_modules
 from hpctrain.nn.own_passes import title
 from hpctrain.nn.sequential import Sequential
+from hpctrain.nn.ties import reached_parameters
 
 if TYPE_CHECKING:
     from hpctrain.model_parallel.tensor.nn_placed import PlacedLayers
@@ -32,8 +34,9 @@ class StageLayers(Sequential):
         self._names_in_model = names
 
     def named_parameters(self) -> list[tuple[str, Parameter]]:
-        """By their names in the whole model."""
-        return [(self._names_in_model[parameter], parameter) for _, parameter in super().named_parameters()]
+        """By their names in the whole model. They include those of layers of other stages that a layer holds."""
+        parameters = dict.fromkeys(parameter for layer in self.layers for parameter in reached_parameters(layer))
+        return [(self._names_in_model[parameter], parameter) for parameter in parameters]
 
 
 class NnBlocks:
@@ -95,6 +98,8 @@ class NnBlocks:
         if axes.world and (self.placed or axes.num_stages > 1):
             for _, parameter in self.model.named_parameters():
                 axes.world.broadcast(parameter.value)
+            for _, array in self.model.named_buffers():
+                array[...] = axes.world.broadcast(array.flatten()).reshape(array.shape)
 
     def _some_layers(self) -> str:
         """The user's own ones, or else those with weights."""
@@ -111,12 +116,26 @@ class NnBlocks:
         """Does nothing: the placements were checked by the rules of the layers."""
 
     def check_blocks(self, *, same_bits: bool) -> None:
-        """Raises ModelError for a model without blocks."""
+        """Raises ModelError for a model without blocks, for BatchNorm, and for buffers that blocks share."""
         if not self._is_chain:
             raise ModelError(
                 f"a pipeline cuts a Sequential between its layers, but the model is a {type(self.model).__name__} with "
                 "passes of its own: put its parts into an hpctrain.nn.Sequential"
             )
+        for path, layer in named_modules(self.model):
+            if isinstance(layer, BatchNorm):
+                raise ModelError(
+                    f"{title(layer, path)} would normalise each micro-batch of a pipeline alone, and learn something "
+                    "else: use nn.LayerNorm, or no pipeline"
+                )
+        first_block: dict[int, str] = {}
+        for name, block in self.blocks.items():
+            for buffer_name, array in block.named_buffers():
+                if first_block.setdefault(id(array), name) != name:
+                    raise ModelError(
+                        f'the layers "{first_block[id(array)]}" and "{name}" share the buffer "{buffer_name}", but '
+                        "each stage would change its own copy: give each layer its own, or use no pipeline"
+                    )
 
     def stage_of(self, chunks: Mapping[int, range] | None) -> Stage:
         """These blocks, which are the layers of the model themselves."""
@@ -135,6 +154,7 @@ class NnBlocks:
 
 
 def may_skip_input_gradient(model: Module) -> bool:
-    """Not if the model uses a layer with weights twice: its second use needs that gradient."""
+    """Not if the model uses a layer with weights twice, or through another layer: that use needs the gradient."""
     learning = [module for module in model.modules() if module.named_parameters()]
-    return len(learning) == len({id(module) for module in learning})
+    has_holders = any(len(reached_parameters(module)) > len(module.named_parameters()) for module in model.modules())
+    return len(learning) == len({id(module) for module in learning}) and not has_holders

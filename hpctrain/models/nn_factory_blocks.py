@@ -9,6 +9,7 @@ from hpctrain.assembly.axes import ModelAxes
 from hpctrain.assembly.divisible import Stage
 from hpctrain.layout.slabs import WHOLE
 from hpctrain.model_parallel.nn_blocks import NnBlocks, may_skip_input_gradient
+from hpctrain.model_parallel.pipeline.nn_stage import OnOtherStage
 from hpctrain.model_parallel.tensor.own_placements import own_placements
 from hpctrain.models.model_size import BlockSize, ModelSize
 from hpctrain.nn.module import Module, Parameter
@@ -71,6 +72,10 @@ class FactoryBlocks(NnBlocks):
         return other
 
     def free_others(self, stage: Stage) -> None:
-        """Keeps only the stage."""
+        """Keeps only the stage. A layer that still reaches other weights, as through a function, gets an error."""
+        own = {parameter for _, parameter in stage.model.named_parameters()}
+        for name, parameter in self.model.named_parameters():
+            if parameter not in own:
+                parameter.value = parameter.gradient = OnOtherStage(name)
         vars(self).pop("_timed", None)
         self.model, self.placed = stage.model, None

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from hpctrain.nn.activation import Sigmoid as Sigmoid
     from hpctrain.nn.activation import Tanh as Tanh
     from hpctrain.nn.attention import CausalAttention as CausalAttention
+    from hpctrain.nn.batch_norm import BatchNorm as BatchNorm
     from hpctrain.nn.conv import Conv2d as Conv2d
     from hpctrain.nn.dropout import Dropout as Dropout
     from hpctrain.nn.dropout import key_dropout as key_dropout
@@ -64,6 +65,7 @@ _FILES = {
     "Dropout": "dropout",
     "key_dropout": "dropout",
     "LayerNorm": "layer_norm",
+    "BatchNorm": "batch_norm",
     "Embedding": "embedding",
     "Positions": "embedding",
     "CausalAttention": "attention",

@@ -20,10 +20,10 @@ class Assignments:
 
     def call(self, layer: Any, method: Callable[..., Any], *arguments: Any) -> tuple[Any, dict[Place, int]]:
         """Return the result of the method, and the counts of the places that it has assigned."""
-        before = dict(_places(layer))
+        before = dict(places_of(layer))
         result = method(*arguments)
         assigned = {}
-        for place, value in _places(layer):
+        for place, value in places_of(layer):
             if place not in before or not _is_same(value, before[place]):
                 assigned[place] = self._counts[place] = self._counts.get(place, 0) + 1
         return result, assigned
@@ -33,7 +33,8 @@ class Assignments:
         return {place for place, count in assigned.items() if self._counts[place] != count}
 
 
-def _places(layer: Any) -> Iterator[tuple[Place, Any]]:
+def places_of(layer: Any) -> Iterator[tuple[Place, Any]]:
+    """Each attribute of a layer, and what the small containers and the objects among them hold."""
     for name, value in vars(layer).items():
         yield (name, None), value
         if isinstance(value, list):

@@ -14,7 +14,7 @@ from hpctrain.arrays.library import on_host, package_of
 from hpctrain.errors import ModelError
 from hpctrain.nn.dropout import key_dropout
 from hpctrain.nn.module import Array, Module, Parameter
-from hpctrain.nn.own_model import check_model, named_modules
+from hpctrain.nn.own_model import first_mistake, make_strict, named_modules
 from hpctrain.nn.own_passes import title
 
 _NUM_DIRECTIONS = 3
@@ -45,21 +45,25 @@ def check_gradients(layer: Module, x: Array) -> None:
     """
     if not isinstance(layer, Module) or package_of(x) not in ("numpy", "cupy") or not x.ndim or not x.size:
         raise ModelError("check_gradients(layer, x) needs a Module of hpctrain.nn, and an array with some samples")
+    if mistake := first_mistake(layer):
+        raise ModelError(mistake)
     with _as_before(layer):
-        check_model(layer)
+        make_strict(layer)
         dtype = next((parameter.value.dtype for _, parameter in layer.named_parameters()), x.dtype)
         _Comparison(layer, x.astype(dtype) if x.dtype.kind == "f" else x).run()
 
 
 @contextmanager
 def _as_before(model: Module) -> Iterator[None]:
-    """Context after which layers and parameters have their earlier attributes. Their arrays are never written."""
+    """Context after which layers and parameters have their earlier attributes and buffers. No weight is written."""
     modules = [module for _, module in named_modules(model)]
     held = [*modules, *filter(None, (module.own_passes for module in modules))]
     held += [entry[1] for entry in model.named_parameters() if isinstance(entry, tuple) and type(entry[1]) is Parameter]
     with generators_kept(), ExitStack() as undo:
         for thing in held:
             undo.callback(_set_attributes, thing, dict(vars(thing)))
+        for _, array in model.named_buffers():
+            undo.callback(array.__setitem__, ..., array.copy())
         yield
 
 

@@ -74,10 +74,12 @@ class Module(ABC):
     - `_backward_input(gradient, saved)` gets the gradient of the output, and `saved`. It returns a pair: the gradient
       of the input, and `kept`, which is whatever `_backward_weight` needs.
     - `_backward_weight(kept)` gets `kept`, and adds to the gradients of the parameters.
-    - `named_parameters()` lists the parameters. A checkpoint holds only these, and no other attribute of the layer.
+    - `named_parameters()` lists the parameters.
+    - `named_buffers()` lists the other arrays that training changes, such as running statistics. A checkpoint holds
+      parameters and buffers, and no other attribute of the layer.
 
-    A layer without parameters needs only the first two methods. A layer that contains other layers also implements
-    `modules`.
+    A layer without parameters needs only the first two methods, and most layers have no buffers. A layer that contains
+    other layers also implements `modules`.
 
     The backward pass has two halves so that a pipeline can separate them. The previous stage waits for the gradient of
     the input, while the gradients of the parameters are needed only in the optimizer step (Qi et al. 2023, "Zero bubble
@@ -291,6 +293,14 @@ class Module(ABC):
 
         The layers of `hpctrain.nn` use the names that torch uses, such as "weight" and "bias". Pass the list to an
         optimizer. A layer of your own that has parameters implements this method.
+        """
+        return []
+
+    def named_buffers(self) -> list[tuple[str, Array]]:
+        """Return a list of (name, array) pairs for what the layer learns without gradients, such as running statistics.
+
+        The layer must change these arrays in place. They are saved and exported with the weights. After each step, a
+        buffer of real numbers has the mean over the replicas, and any other buffer has the value of the first replica.
         """
         return []
 

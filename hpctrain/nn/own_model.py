@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
+
+import numpy as np
 
 from hpctrain.arrays.library import package_of
 from hpctrain.errors import ModelError
@@ -11,6 +13,7 @@ from hpctrain.nn.initial_weights import our_parameters
 from hpctrain.nn.module import ArrayModule, Module, Parameter
 from hpctrain.nn.own_passes import has_own_passes, is_own, title
 from hpctrain.nn.sequential import Sequential
+from hpctrain.nn.ties import items_of, shared_memory
 
 
 def named_modules(model: Module, path: str = "") -> Iterator[tuple[str, Module]]:
@@ -34,7 +37,8 @@ def first_mistake(model: Module) -> str:
     """Say why some weights of a model that is not distributed yet would not be trained or saved; else empty."""
     inner_first = [*named_modules(model)][::-1]  # their parameters are among those of the outer ones
     problems = ((path, layer, _problem(layer, model)) for path, layer in inner_first)
-    return next((f"{title(layer, path)} {problem}" for path, layer, problem in problems if problem), "")
+    mistakes = (f"{title(layer, path)} {problem}" for path, layer, problem in problems if problem)
+    return next(mistakes, "") or shared_memory(model)
 
 
 def notes_on_zeros(model: Module, whole: Module) -> list[str]:
@@ -72,7 +76,7 @@ def _problem(layer: Module, model: Module) -> str:
     if "_before_backward" not in vars(layer):
         return "does not call super().__init__(): begin its __init__ with that"
     if not has_own_passes(type(layer)):
-        return ""
+        return next(_problems_of_buffers(layer, ()), "") if is_own(type(layer), "named_buffers") else ""
     named = layer.named_parameters()
     if not isinstance(named, list | tuple) or not all(map(_is_named_parameter, named)):
         return 'must return a list of pairs from named_parameters(), such as [("gain", self.gain)], each a Parameter'
@@ -82,6 +86,7 @@ def _problem(layer: Module, model: Module) -> str:
     if len(inner) == len([*layer.modules()]):
         return "must also yield itself from modules()"
     problems = [*_problems_of_parameters(dict(named)), *_problems_of_attributes(layer, dict(named), model)]
+    problems += _problems_of_buffers(layer, inner)
     beside_layers = {*_parameters(layer)}.difference(*map(_parameters, inner))
     if (
         beside_layers
@@ -109,11 +114,34 @@ def _problems_of_parameters(named: Mapping[str, Parameter]) -> Iterator[str]:
             yield f'has one array as both value and gradient of "{name}": give the gradient its own zeros'
 
 
+def _problems_of_buffers(layer: Module, inner: Sequence[Module]) -> Iterator[str]:
+    named = layer.named_buffers()
+    if not isinstance(named, list | tuple) or not all(map(_is_named_buffer, named)):
+        yield (
+            'must return a list of pairs from named_buffers(), such as [("mean", self.mean)], each with an array of '
+            "numbers that __init__ has created"
+        )
+        return
+    names = [name for name, _ in (*named, *layer.named_parameters())]
+    if len({*names}) < len(names):
+        yield "has a buffer with the name of another buffer, or of a parameter: give each its own"
+    listed = {id(array) for _, array in named}
+    if any(id(array) not in listed for module in inner for _, array in module.named_buffers()):
+        yield "contains a layer with buffers, which would not be saved: list them in its own named_buffers() too"
+
+
+def _is_named_buffer(entry: Any) -> bool:
+    if not (isinstance(entry, tuple) and len(entry) == 2 and isinstance(entry[0], str)):
+        return False
+    array = entry[1]
+    return package_of(array) in ("numpy", "cupy") and not np.isscalar(array) and array.dtype.kind in "fiub"
+
+
 def _problems_of_attributes(layer: Module, named: Mapping[str, Parameter], model: Module) -> Iterator[str]:
     """It may hold a layer that stands elsewhere in the model, to share its weights."""
     arrays = {id(array): name for name, its in named.items() for array in (its.value, its.gradient)}
     for attribute, held in vars(layer).items():
-        for value in _items(held) if attribute != "_saved" else ():
+        for value in items_of(held) if attribute != "_saved" else ():
             if isinstance(value, Module) and not any(value is module for module in model.modules()):
                 yield f"contains a {type(value).__name__} in self.{attribute}, but modules() does not yield it"
             elif isinstance(value, Module | Parameter) and not {*_parameters(value)} <= {
@@ -133,12 +161,6 @@ def _problems_of_attributes(layer: Module, named: Mapping[str, Parameter], model
 
 def _shared(value: Module | Parameter, model: Module) -> list[Parameter]:
     return _parameters(model) if isinstance(value, Module) else []
-
-
-def _items(value: Any) -> list[Any]:
-    if isinstance(value, dict):
-        return [*value.values()]
-    return [*value] if isinstance(value, list | tuple) else [value]
 
 
 def _parameters(value: Module | Parameter) -> list[Parameter]:

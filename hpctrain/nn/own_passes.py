@@ -5,7 +5,8 @@ Only shapes, dtypes and identities are compared, so a GPU is never waited for.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 from hpctrain.base.notes import warn_caller
@@ -53,11 +54,13 @@ class OwnPasses:
             get a warning.
         follows_layer: whether an earlier layer gets the gradient of its input.
         checks_dtypes: whether the gradient of an input must have its dtype.
+        first_training: makes the next forward pass in training mode, given the layer, that pass and its input.
     """
 
     def __init__(self) -> None:
         self.path, self.is_strict, self.checks_dtypes = "", False, True
         self.follows_layer = False
+        self.first_training: Callable[[Any, Callable[[Any], Any], Any], Any] | None = None
         self._num_forward = self._overwritten_until = 0
         self._output: Any = None  # the memory of the last one
         self._last: _AfterForward | None = None
@@ -65,7 +68,10 @@ class OwnPasses:
 
     def forward(self, layer: Any, x: Any) -> tuple[Any, _AfterForward]:
         """See `Module.forward_pass`."""
-        result, attributes = self._assignments.call(layer, layer._forward, x)
+        forward = layer._forward
+        if self.first_training and layer.training:
+            forward, self.first_training = partial(self.first_training, layer, forward), None
+        result, attributes = self._assignments.call(layer, forward, x)
         output, saved = self._pair(layer, result, "_forward", "output, saved")
         self._num_forward += 1
         memory = _memory_of(output)

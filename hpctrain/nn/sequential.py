@@ -86,6 +86,17 @@ class Sequential(Module):
                 names.setdefault(parameter, f"{own_name}.{name}")
         return [(name, parameter) for parameter, name in names.items()]
 
+    def named_buffers(self) -> list[tuple[str, Array]]:
+        """Return a list of (name, array) pairs for all layers, with names such as "1.running_mean".
+
+        A buffer of a layer that is used twice appears once, under its first name.
+        """
+        named: dict[int, tuple[str, Array]] = {}
+        for own_name, layer in zip(self._names, self.layers, strict=True):
+            for name, array in layer.named_buffers():
+                named.setdefault(id(array), (f"{own_name}.{name}", array))
+        return [*named.values()]
+
     def named_layers(self) -> list[tuple[str, Module]]:
         """Return a list of (name, layer) pairs in order, without the layers that are nested inside these layers."""
         return list(zip(self._names, self.layers, strict=True))

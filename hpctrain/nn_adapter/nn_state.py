@@ -9,8 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.library import library_of
+from hpctrain.arrays.library import library_of, namespace_of
 from hpctrain.errors import CheckpointMismatchError
+from hpctrain.nn_adapter.nn_buffers import NnBuffers
 from hpctrain.optim.optimizer import Optimizer
 from hpctrain.parallel.state import Segment, StateSource, check_model, read_elements, segments_of
 
@@ -59,6 +60,7 @@ class NnState:
         values: Mapping[str, Any],
         shapes: Mapping[str, tuple[int, ...]],
         optimizer: Optimizer,
+        buffers: NnBuffers,
         *,
         updates: bool,
         loaded: Mapping[str, slice] | None = None,
@@ -69,12 +71,13 @@ class NnState:
             values: for each parameter the whole array, or 1-D the part that this rank's optimizer updates.
             shapes: of the whole parameters.
             optimizer: of all of them.
+            buffers: of the model.
             updates: whether this rank's optimizer updates any weights. If other ranks update all, it has no state.
             loaded: the elements of each whole array that this rank loads, if others load the rest.
         """
         self._values, self._loaded = values, loaded
         self._shapes = shapes
-        self._optimizer = optimizer
+        self._optimizer, self._buffers = optimizer, buffers
         state = optimizer.state_dict()
         elements = {name: [self._held(name, state[f"{name}.{kind}"])] for kind in optimizer.slots for name in values}
         self._kept = NnOptimizerState(optimizer, shapes, elements) if updates else None
@@ -88,6 +91,8 @@ class NnState:
         """Model, and the part of the optimizer state on this rank."""
         for its in self.weights():
             yield replace(its, name=f"model/{its.name}")
+        for name, array in self._buffers.named.items():
+            yield Segment(f"model/{name}", array.shape, 0, array)
         if self._kept:
             yield from self._kept.segments()
 
@@ -99,7 +104,12 @@ class NnState:
 
     def load(self, source: StateSource) -> None:
         """Writes into the existing arrays."""
-        check_model(source, {name: (self._shapes[name], (value.dtype.name,)) for name, value in self._values.items()})
+        kinds = {name: (self._shapes[name], (value.dtype.name,)) for name, value in self._values.items()}
+        buffers = self._buffers.named
+        check_model(source, kinds | {name: (array.shape, (array.dtype.name,)) for name, array in buffers.items()})
+        for name, array in buffers.items():
+            array[...] = namespace_of(array).asarray(source.read(f"model/{name}"))
+        self._buffers.note_agreement()
         for name, value in self._values.items():
             flat, elements = value.reshape(-1), self._held(name, value)
             if self._loaded:

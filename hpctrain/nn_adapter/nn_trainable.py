@@ -19,6 +19,9 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.buckets import BucketParameter, Slot
 from hpctrain.nn.module import Module
 from hpctrain.nn.own_model import first_mistake
+from hpctrain.nn.ties import reached_parameters, shared_memory
+from hpctrain.nn_adapter.nn_batch_norm import NormReplicas, shares_statistics
+from hpctrain.nn_adapter.nn_buffers import NnBuffers
 from hpctrain.nn_adapter.nn_parameters import ABSENT, NnPlace
 from hpctrain.nn_adapter.nn_state import NnState
 from hpctrain.optim.muon import Muon
@@ -36,10 +39,11 @@ class NnTrainable:
 
     Attributes:
         mistake: in a user's own layer, found before that move; else empty.
+        norm_replicas: if BatchNorm layers use the samples of all replicas.
     """
 
-    def __init__(self, model: Any, optimizers: Sequence[Any], plan: Plan) -> None:
-        """Raises ModelError for more than one optimizer."""
+    def __init__(self, model: Any, optimizers: Sequence[Any], plan: Plan, warn: Callable[[str], None]) -> None:
+        """Raises ModelError for more than one optimizer, and for parameters that share memory."""
         if len(optimizers) > 1:
             raise ModelError(
                 f"a model of hpctrain.nn can only have one optimizer, but distribute() got {len(optimizers)}"
@@ -51,10 +55,19 @@ class NnTrainable:
                 'weights as they are, set optimizer.lr_factors = {"NAME": 0.0}'
             )
         optimizers[0].check_update()
+        if isinstance(model, Module) and (shared := shared_memory(model)):
+            raise ModelError(shared)
         self._model = model
-        self.mistake = first_mistake(model) if isinstance(model, Module) else ""
+        is_whole = isinstance(model, Module) and not plan.messages  # a pipeline has checked it before the cut
+        self.mistake = first_mistake(model) if is_whole else ""
         self._optimizer = optimizer = optimizers[0]
         self._group = plan.axes["data"]
+        self._buffers = NnBuffers(model, self._group)
+        self._shares_buffers = plan.execution_mode.together and not plan.weight_sync.has_replicas
+        self._sends_buffers = self._shares_buffers and bool(self._buffers.named)
+        for array in self._buffers.named.values():
+            array[...] = self._group.broadcast(array.flatten()).reshape(array.shape)
+        self._buffers.note_agreement()
         self._named = model.named_parameters()
         self._parameters = [parameter for _, parameter in self._named]
         entries = [
@@ -72,6 +85,10 @@ class NnTrainable:
         self._are_means = False  # whether gradients were averaged, and no pass came since
         self._uses_up = False  # whether they are used up in each step
         self._stop: list[Callable[[], object]] = []  # each removes a callback
+        self.norm_replicas: NormReplicas | None = None
+        if shares_statistics(plan):
+            self.norm_replicas = NormReplicas(model, self._group, warn)
+            self._stop.append(self.norm_replicas.remove)
         self._transient: TransientBuffers | None = None
         if temporary_buffers := plan.gradient_sync.temporary_buffers:
             self._transient = TransientBuffers(model, self._cuts, self._parameters, temporary_buffers)
@@ -108,6 +125,7 @@ class NnTrainable:
             {name: values[parameter] for name, parameter in self._named},
             shapes,
             optimizer,
+            self._buffers,
             updates=any(owned.start < owned.stop for owned in self.owned),
             loaded=None if on_demand else loaded,
         )
@@ -190,16 +208,16 @@ class NnTrainable:
         return {name: {kind: state[f"{name}.{kind}"] for kind in kinds} for name, _ in self._named}
 
     def untrained(self) -> Sequence[Any]:
-        """None: all arrays of these layers are trained."""
+        """None: buffers may have any layout, so they are broadcast as copies when this object is made."""
         return []
 
     def statistics(self) -> Sequence[Any]:
-        """None: these layers have no running statistics."""
-        return []
+        """All buffers, since nobody knows which of them depend on the samples."""
+        return [*self._buffers.named.values()]
 
     def agreed_buffers(self) -> AbstractContextManager[object]:
-        """Does nothing: there are no buffers."""
-        return nullcontext()
+        """See `NnBuffers.agreed`."""
+        return self._buffers.agreed(for_good=self._shares_buffers) if self._buffers.named else nullcontext()
 
     @property
     def marked(self) -> Sequence[str]:
@@ -233,20 +251,23 @@ class NnTrainable:
         """Does nothing: the next pass notices it, in the same thread."""
 
     def collect(self, *, adds_to_means: bool = False) -> Notes:
-        """The notes are whether gradients of the last step are left, and 1 for this rank.
+        """The notes are whether gradients of the last step are left, 1 for this rank, and those of the buffers.
 
         Every layer of such a model takes part in each pass.
         """
         self.take_changes()
         are_old = self._are_means and not adds_to_means and any(bool(view.any()) for view in self._gradients.values())
-        return np.array([are_old or self._optimizer.are_used_up, 1.0])
+        notes = np.array([are_old or self._optimizer.are_used_up, 1.0])
+        return np.concatenate([notes, self._buffers.notes()]) if self._sends_buffers else notes
 
     def hand_back(self, notes: Notes) -> None:
         """Gradients are views of the gradient buffers. Raises ModelError if the loop has not cleared them."""
-        num_left, num_ranks = notes.tolist()
+        num_left, num_ranks = notes[:2].tolist()
         if num_left:
             check_cleared(int(num_left), int(num_ranks), self._uses_up)
         self._are_means = True
+        if self._sends_buffers:
+            self._buffers.take(notes[2:])
 
     def take_changes(self) -> None:
         """Also copies arrays that have replaced the views."""
@@ -355,7 +376,7 @@ class NnTrainable:
                     self._optimizer.move_state(f"{name}.{kind}", partial(_replaced, by=zeros))
         values = {name: its.value for name, its in self._named}
         shapes = {name: value.shape for name, value in values.items()}
-        NnState(values, shapes, self._optimizer, updates=True).load(state)
+        NnState(values, shapes, self._optimizer, self._buffers, updates=True).load(state)
 
     def _begin_pass(self) -> None:
         if self._in_pass:  # the last pass has not ended
@@ -489,8 +510,10 @@ def _layers(
     modules = {id(module): module for module in model.modules()}  # a dataclass has no hash
     for key, times in Counter(map(id, model.modules())).items():
         module = modules[key]
-        if (len(list(module.modules())) == 1 or getattr(module, "own_passes", None)) and module.named_parameters():
-            yield module, times, [buckets[parameter] for _, parameter in module.named_parameters()]
+        is_innermost_or_own = len(list(module.modules())) == 1 or getattr(module, "own_passes", None)
+        reached = reached_parameters(module) if is_innermost_or_own else []
+        if numbers := [buckets[parameter] for parameter in reached if parameter in buckets]:
+            yield module, times, numbers
 
 
 def _without_values(array: Any) -> Any:

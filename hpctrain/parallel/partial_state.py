@@ -42,7 +42,7 @@ def by_every_name(model: Any, parts: PartsByName) -> PartsByName:
 def names_of_weights(model: Any) -> dict[str, list[str]]:
     """By each name of a parameter that layers of a torch module share, all of its names."""
     names: dict[int, list[str]] = {}
-    for name, parameter in model.named_parameters(remove_duplicate=False) if hasattr(model, "named_buffers") else ():
+    for name, parameter in model.named_parameters(remove_duplicate=False) if hasattr(model, "state_dict") else ():
         names.setdefault(id(parameter), []).append(name)
     return {name: alike for alike in names.values() if len(alike) > 1 for name in alike}
 

@@ -465,7 +465,7 @@ def _fallback_warnings(axes: Mapping[str, Group], device_array: Any) -> list[str
 
 def _has_sync_batch_norm(model: Any) -> bool:
     if not is_torch(model):
-        return False
+        return any(getattr(layer, "shares_statistics", False) for layer in getattr(model, "modules", list)())
     from hpctrain.parallel.adapters.torch_sync_batch_norm import is_synced
 
     return any(map(is_synced, model.modules()))

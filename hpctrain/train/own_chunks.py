@@ -6,6 +6,7 @@ from typing import Any
 
 from hpctrain.job.settings import Parallel
 from hpctrain.job.strategies import STRATEGY_FACTS
+from hpctrain.nn.batch_norm import BatchNorm
 from hpctrain.parallel.memory import is_torch
 
 
@@ -14,7 +15,7 @@ def what_needs_alike_ranks(parallel: Parallel, model: Any) -> str:
     if not STRATEGY_FACTS[parallel.strategy].is_exact or parallel.consistency != "synchronous":
         return f"parallel.strategy={parallel.strategy}"
     if not is_torch(model):
-        return ""
+        return "BatchNorm" if model and any(isinstance(layer, BatchNorm) for layer in model.modules()) else ""
     from torch import nn
 
     kinds = nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d

@@ -416,13 +416,13 @@ def _load_torch(model: Model, weights: _Weights, sizes: dict[str, Any]) -> tuple
 def _load_nn(model: Model, weights: _Weights, sizes: dict[str, Any]) -> tuple[Any, Callable[..., np.ndarray]]:
     module = build_nn(model, np, **sizes)
     module.eval()
-    parameters = dict(module.named_parameters())
-    for name in sorted(parameters.keys() | weights.keys()):
-        saved, parameter = weights[name]() if name in weights else None, parameters.get(name)
-        if saved is None or parameter is None or saved.shape != parameter.value.shape:
+    arrays = {name: parameter.value for name, parameter in module.named_parameters()} | dict(module.named_buffers())
+    for name in sorted(arrays.keys() | weights.keys()):
+        saved, array = weights[name]() if name in weights else None, arrays.get(name)
+        if saved is None or array is None or saved.shape != array.shape:
             raise ModelError(
-                f'"{name}" is {parameter.value.shape if parameter else "absent"} in the model, but '
+                f'"{name}" is {"absent" if array is None else array.shape} in the model, but '
                 f"{'absent' if saved is None else saved.shape} in its checkpoint: restore the code of {model.factory}"
             )
-        parameter.value[...] = saved
+        array[...] = saved
     return module, lambda inputs: np.asarray(module.forward_pass(inputs)[0])

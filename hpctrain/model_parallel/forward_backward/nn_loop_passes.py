@@ -49,8 +49,9 @@ class NnLoopPasses:
         self._synchronizer, self._plan = synchronizer, synchronizer.plan
         division = synchronizer.division
         self._stage = stage = division.nn_stage if isinstance(division, NnLoopDivision) else None
-        if mistake := cast("NnTrainable", synchronizer.trainable).mistake:
-            raise ModelError(mistake)
+        trainable = cast("NnTrainable", synchronizer.trainable)
+        if trainable.mistake:
+            raise ModelError(trainable.mistake)
         make_strict(model)
         own, chunks = (stage.model, stage.chunks) if stage else (model, {0: model})
         for note in () if self._plan.world.rank else notes_on_zeros(own, model):
@@ -58,6 +59,7 @@ class NnLoopPasses:
         self._xp: Any = import_module(package_of(synchronizer.trainable.buckets[0].weights))
         self._loss = NnUserLoss(checks=not synchronizer.settings or synchronizer.settings.check)
         self._chunks = NnChunks(own, self._xp, Loss(self._loss), chunks)
+        self._chunks.norm_replicas = trainable.norm_replicas
         self._first = chunks.get(0) if may_skip_input_gradient(model) and not self._plan.parts else None
         self._last_key = -1, 0
 
@@ -86,7 +88,8 @@ class NnLoopPasses:
             return np.array([step.sums(reads_gpu=is_last).metrics["loss"]])
 
         with synchronizer.batch(), _without_input_gradient(self._first) if self._first else nullcontext():
-            with synchronizer.carrying(local_sums) as carried:
+            replicas = self._chunks.norm_replicas
+            with synchronizer.carrying(local_sums) as carried, replicas.step() if replicas else nullcontext():
                 failure = self._attempt(step, step.compute_gradients)
             if self._stage:
                 total = sum_of_stages(synchronizer, local_sums(), failure)

@@ -27,9 +27,10 @@ class OnOtherStage:
 
     def _refuse(self, *arguments: Any, **options: Any) -> NoReturn:
         raise ModelError(
-            f'the weights "{self._name}" are on another stage of the pipeline: compute with '
-            "hpctrain.forward_backward() or hpctrain.predict(), or let all ranks enter hpctrain.consensus(model). "
-            "To clip gradients, use distribute(..., clip_norm=...)"
+            f'the weights "{self._name}" are on another stage of the pipeline. A layer that uses them must list their '
+            "Parameter in named_parameters(). In a loop, compute with hpctrain.forward_backward() or "
+            "hpctrain.predict(), or let all ranks enter hpctrain.consensus(model). To clip gradients, use "
+            "distribute(..., clip_norm=...)"
         )
 
     def __getattr__(self, name: str) -> NoReturn:
@@ -59,6 +60,9 @@ class NnStage:
         own = [name for name, _ in stage.model.named_parameters()]
         of_stages = [*enumerate(pipeline.comm.gather_objects(own))]
         self._first_stage = {name: number for number, names in reversed(of_stages) for name in names}
+        self._buffers: list[tuple[str, Any]] = model.named_buffers()
+        with_buffers = pipeline.comm.gather_objects([name for name, _ in stage.model.named_buffers()])
+        self._first_stage |= {name: number for number, names in enumerate(with_buffers) for name in names}
         self._others = {name: parameter for name, parameter in self._named if name not in own}
         self._trained = [optimizer.parameters for optimizer in optimizers]
         for optimizer in optimizers:
@@ -94,3 +98,5 @@ class NnStage:
             self._pipeline.broadcast(value, self._first_stage[name])
             if keeps and name in self._others:
                 parameter.value, parameter.gradient = value, self.xp.zeros(*self._kinds[name])
+        for name, array in self._buffers:
+            array[...] = self._pipeline.broadcast(array.flatten(), self._first_stage[name]).reshape(array.shape)

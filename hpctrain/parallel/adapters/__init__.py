@@ -30,7 +30,7 @@ def trainable_of(model: Any, optimizers: Sequence[Any], plan: Plan, warn: Callab
         return _torch_trainable(model, optimizers, plan, warn)
     from hpctrain.nn_adapter.nn_trainable import NnTrainable
 
-    return NnTrainable(model, optimizers, plan)
+    return NnTrainable(model, optimizers, plan, warn)
 
 
 def _torch_trainable(model: Any, optimizers: Sequence[Any], plan: Plan, warn: Callable[[str], None]) -> Trainable:

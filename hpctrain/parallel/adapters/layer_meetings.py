@@ -23,16 +23,16 @@ class LayerMeetings:
 
     def __init__(self, group: Group, warn: Callable[[str], None]) -> None:
         self._group, self._warn = group, warn
-        self._is_together = self._has_warned = False
+        self._is_in_step = self._is_together = self._has_warned = False
 
     @contextmanager
     def step(self) -> Iterator[None]:
         """Context for the passes of a step, on all ranks. Outside of it, one rank may call the model alone."""
-        self._is_together = True
+        self._is_in_step = self._is_together = True
         try:
             yield
         finally:
-            self._is_together = False
+            self._is_in_step = self._is_together = False
 
     def meet(self, number: int, count: int = 0) -> int | None:
         """Return the sum of `count` over the ranks if they all have come with this `number`, and else None."""
@@ -53,4 +53,4 @@ class LayerMeetings:
     def end_pass(self) -> None:
         """After each forward pass and each backward pass of a step. All ranks."""
         self.meet(0)
-        self._is_together = True
+        self._is_together = self._is_in_step

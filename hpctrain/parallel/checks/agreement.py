@@ -208,6 +208,8 @@ def _describe_layers(model: Any) -> Iterator[Fact]:
     for name, parameter in model.named_parameters():
         yield (name, "shape"), str(tuple(parameter.value.shape))
         yield (name, "dtype"), dtype_name(parameter.value.dtype)
+    for name, array in model.named_buffers():
+        yield (name, "shape"), str(getattr(array, "shape", None))
 
 
 def _check_optimizer(optimizer: Any) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpctrain.arrays.library import library_of, on_host
+from hpctrain.arrays.library import library_of, namespace_of, on_host
 from hpctrain.base.formatting import listed
 from hpctrain.errors import ModelError
 from hpctrain.parallel.state import GivenState, Segment, WholeState, checksum
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class NnStateDict:
-    """Implements `StateDict`: for the model an array by the name of each parameter."""
+    """Implements `StateDict`: for the model an array by the name of each parameter and buffer."""
 
     def __init__(self, model: Any, optimizers: Sequence[Any], distributed: Sequence[tuple[Any, Synchronizer]]) -> None:
         """Raises ModelError unless these are the model and the optimizer that `distribute` got, if it got any."""
@@ -45,6 +45,7 @@ class NnStateDict:
             found = {name: (p.value.shape, p.value.dtype.name) for name, p in self._model.named_parameters()}
         names = [name for name, _ in self._model.named_parameters()]
         kinds = {f"model/{name}": found[name] for name in names}
+        kinds |= {f"model/{name}": (array.shape, array.dtype.name) for name, array in self._model.named_buffers()}
         for optimizer in self._optimizers:
             kinds["optimizer/step"] = (), "int64"
             kinds |= {f"optimizer/{name}.{slot}": found[name] for name in names for slot in optimizer.slots}
@@ -58,6 +59,7 @@ class NnStateDict:
                 arrays = WholeState(self._synchronizer.plan.world, segments).values
         else:
             own = {f"model/{name}": parameter.value for name, parameter in self._model.named_parameters()}
+            own |= {f"model/{name}": array for name, array in self._model.named_buffers()}
             for optimizer in self._optimizers:
                 own |= {f"optimizer/{key}": value for key, value in optimizer.state_dict().items()}
             arrays = {name: np.array(value if np.isscalar(value) else on_host(value)) for name, value in own.items()}
@@ -103,5 +105,7 @@ class NnStateDict:
             return
         for name, parameter in self._model.named_parameters():
             library_of(parameter.value).from_host(self._given[f"model/{name}"], parameter.value)
+        for name, array in self._model.named_buffers():
+            array[...] = namespace_of(array).asarray(self._given[f"model/{name}"])
         for optimizer in self._optimizers:
             optimizer.load_state_dict({key: self._given[f"optimizer/{key}"] for key in optimizer.state_dict()})

@@ -185,4 +185,4 @@ def _num_frozen(module: Any) -> int:
 def _local_weights(module: Any) -> Any:
     if is_torch(module):
         return module.state_dict()
-    return {name: parameter.value for name, parameter in module.named_parameters()}
+    return {name: parameter.value for name, parameter in module.named_parameters()} | dict(module.named_buffers())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from hpctrain.assembly.chunks import Chunks
 from hpctrain.base.composing import idle
@@ -15,11 +15,18 @@ from hpctrain.train.batch_norm import BatchNormChoice
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import Task
 
-if TYPE_CHECKING:
-    from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
-
 ComputeBatch = Callable[[Batch, Sequence[Batch]], None]
 """Makes the passes of a batch, which has these micro-batches. With reproducible sums, a rank may have none."""
+
+
+class KeptBuffers(Protocol):
+    """What forward passes change in a model, such as running statistics."""
+
+    def take(self) -> None:
+        """Save it."""
+
+    def put_back(self) -> None:
+        """Restore it."""
 
 
 class EngineDefaults(Protocol):
@@ -29,14 +36,14 @@ class EngineDefaults(Protocol):
         terms: the names of the terms of its loss.
         levers, batch_norm: for the header.
         class_weights: see `Loss`.
-        buffers: saves and restores what forward passes change in the model, such as running statistics.
+        buffers: None if the model can have none.
     """
 
     terms: Sequence[str] = ()
     levers: str = ""
     batch_norm: BatchNormChoice = BatchNormChoice()
     class_weights: Any = None
-    buffers: BufferSnapshot | None = None
+    buffers: KeptBuffers | None = None
 
     @property
     def task(self) -> Task | None:

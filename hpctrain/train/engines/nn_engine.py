@@ -9,14 +9,15 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.nest import arrays_in
-from hpctrain.assembly.nn_passes import NnChunks, NnPass
+from hpctrain.assembly.nn_passes import BufferCopies, NnChunks, NnPass
+from hpctrain.base.composing import within
 from hpctrain.collectives.group import Group
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.module import Module
 from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.train.engines.build_loss import reported
-from hpctrain.train.engines.engine import EngineDefaults
+from hpctrain.train.engines.engine import ComputeBatch, EngineDefaults
 from hpctrain.train.outputs import SampleOutputs, join_outputs
 
 
@@ -39,7 +40,15 @@ class NnEngine(NnChunks, EngineDefaults):
         self.optimizer = optimizer
         self.class_weights = loss.class_weights
         self._has_split_classes = has_split_classes
+        if (buffers := BufferCopies(model)).arrays:
+            self.buffers = buffers
         model.train()
+
+    def around_passes(self, passes: Callable[[], None], *, trains: bool) -> ComputeBatch:
+        """BatchNorm layers may use the samples of all replicas."""
+        if trains and self.norm_replicas:
+            passes = within(self.norm_replicas.step, passes)
+        return super().around_passes(passes, trains=trains)
 
     @property
     def device(self) -> str:

@@ -35,13 +35,16 @@ from hpctrain.launch.cores import cores_of_node, usable_cores
 from hpctrain.launch.environment import slurm_memory_bytes
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.slabs import WHOLE, DomainPart
+from hpctrain.model_parallel.nn_blocks import NnBlocks
 from hpctrain.models.layers.blocks import LayerBlocks
+from hpctrain.nn.hidden_state import refuse_hidden_state
 from hpctrain.optim.learning_rate import learning_rate
 from hpctrain.parallel.division import Division, divides_model
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.run import Run
 from hpctrain.run.saving.model_state import ModelState
+from hpctrain.train.batch_norm import BatchNormChoice, holds_ranges, refuse_sorted_parts
 from hpctrain.train.build_model import BuiltInWorkload, create_model, engine_builder, first_samples, model_takes_ids
 from hpctrain.train.data_advice import notes_on_unequal_parts
 from hpctrain.train.engines.build_engine import check_lr_factors, import_library
@@ -52,11 +55,14 @@ from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.micro_batches import num_accumulated
 from hpctrain.train.node_samples import NodeSamples
 from hpctrain.train.rate_factor import replicas_of_rate
+from hpctrain.train.tasks.nn_batch_norm import set_batch_norm
 from hpctrain.train.weights_origin import preparation_of, read_origin
 
 if TYPE_CHECKING:  # most jobs do not need these imports
     from hpctrain.costs.mesh_step import MeshStep
+    from hpctrain.nn_adapter.nn_trainable import NnTrainable
     from hpctrain.services.stage.staged import StagedCopies
+    from hpctrain.train.engines.nn_engine import NnEngine
     from hpctrain.train.forecast.pipeline_stages import ModelInChunks, ModelTimings
     from hpctrain.train.forecast.workload import Workload
 
@@ -148,6 +154,9 @@ class BuiltInTask:
         fits = size_check(job, data.train, mesh, room, data.decoded_copy, run.note, data.test)
         model = ranks.each(lambda: create_model(job, data, fits, sharded=job.parallel.shard == "parameters"))
         run.flops.per_sample = model.flops_per_sample if isinstance(model, LayerBlocks) else None
+        batch_norm = BatchNormChoice()
+        if isinstance(model, NnBlocks):
+            batch_norm = ranks.each(lambda: set_batch_norm(model.model, job, mesh.axes["data"], len(data.train)))
         workload = BuiltInWorkload(job, data, group)
         cut = _TimedCut(job, workload, model, run.checkpoint.state if run.checkpoint else {}, expected)
         accumulate = num_accumulated(job.training, group.size, len(data.train))
@@ -187,9 +196,17 @@ class BuiltInTask:
         else:
             engine = ranks.each(lambda: builder.engine_of(stage, *synchronizer.optimizers))
         ranks.each(lambda: engine.prepare_backward(1 if run.privacy else plan.num_passes, plan.splits_backward))
+        if isinstance(model, NnBlocks):
+            engine.batch_norm = batch_norm
+            cast("NnEngine", engine).norm_replicas = cast("NnTrainable", synchronizer.trainable).norm_replicas
+            if not run.checkpoint:  # a stored run has passed this check, or is older
+                refuse_hidden_state(stage.model)
 
         state = cut.chunks.state() if cut.chunks else {}
         part = self._with_loaders(job, data, synchronizer, engine, state, stage.domain)
+        classes = data.train.targets.classes
+        if batch_norm.obstacle and holds_ranges(job) and classes is not None and not (is_trial or run.checkpoint):
+            refuse_sorted_parts(part.train_loader, len(classes), plan.axes["data"], batch_norm.obstacle)
         notes = [f"the model is cut into {cut.chunks}"] if cut.chunks else []
         return replace(part, expected=cut.forecast, notes=[*notes, *part.notes])
 

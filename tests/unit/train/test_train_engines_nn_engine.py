@@ -12,11 +12,13 @@ from hpctrain.arrays.library import on_host
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.publish import save
 from hpctrain.checkpoint.reader import read
+from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.data.batch import Batch
 from hpctrain.job.settings import Model, Optimizer
 from hpctrain.models.build import build_nn
 from hpctrain.nn import loss as nn_loss
+from hpctrain.nn_adapter.nn_buffers import NnBuffers
 from hpctrain.nn_adapter.nn_state import NnState
 from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.state import shards
@@ -66,7 +68,13 @@ def test_a_batch_goes_to_the_gpu_and_the_host_does_not_wait() -> None:
 
 def state_of(engine: NnEngine) -> NnState:
     values = {name: parameter.value for name, parameter in engine.model.named_parameters()}
-    return NnState(values, {name: its.shape for name, its in values.items()}, engine.optimizer, updates=True)
+    return NnState(
+        values,
+        {name: its.shape for name, its in values.items()},
+        engine.optimizer,
+        NnBuffers(engine.model, Group(Solo())),
+        updates=True,
+    )
 
 
 def test_cupy_comes_to_the_weights_of_numpy_also_after_a_checkpoint(tmp_path: Path) -> None:
