@@ -12,7 +12,7 @@ from hpctrain.arrays.nest import map_arrays
 from hpctrain.data.batch import Batch
 from hpctrain.data.stored_inputs import StoredInputs
 from hpctrain.layout.slabs import WHOLE, DomainPart
-from hpctrain.nn.batch_norm import Replicas
+from hpctrain.nn.batch_norm import NormRanks
 from hpctrain.nn.dropout import Dropout
 from hpctrain.nn.experts import Experts
 from hpctrain.nn.loss import Loss
@@ -64,7 +64,7 @@ class NnChunks:
     """
 
     joins_samples = False
-    norm_replicas: Replicas | None = None
+    norm_replicas: NormRanks | None = None
 
     def __init__(
         self, model: Any, xp: Any, loss: Loss, chunks: Mapping[int, Module] | None = None, domain: DomainPart = WHOLE

@@ -12,7 +12,7 @@ from hpctrain.nn.layer_norm import EPS, LayerNorm, sums_for_weights
 from hpctrain.nn.module import Array, ArrayModule, Saved
 
 
-class Replicas(Protocol):
+class NormRanks(Protocol):
     """The ranks that make a pass together with this one.
 
     Attributes:
@@ -58,7 +58,7 @@ class BatchNorm(LayerNorm):
     """
 
     shares_statistics = True
-    _replicas: Replicas | None = None
+    _replicas: NormRanks | None = None
 
     def __init__(
         self, xp: ArrayModule, features: int, dtype: str = "float32", *, momentum: float = 0.1, eps: float = EPS
@@ -148,7 +148,7 @@ class BatchNorm(LayerNorm):
         return before, own_sums
 
 
-def connect(layer: BatchNorm, replicas: Replicas | None) -> None:
+def connect(layer: BatchNorm, replicas: NormRanks | None) -> None:
     """Give the layer the ranks of its distributed model; None when that model is closed."""
     layer._replicas = replicas
 

@@ -14,7 +14,7 @@ from hpctrain.parallel.plan import Plan
 
 
 class NormReplicas:
-    """Implements `Replicas`, until `remove`."""
+    """Implements `NormRanks`, until `remove`."""
 
     def __init__(self, model: Any, group: Group, warn: Callable[[str], None]) -> None:
         self._meetings, self.has_samples = LayerMeetings(group, warn), True
@@ -27,16 +27,16 @@ class NormReplicas:
         self._stop = [model.before_backward(self._meetings.end_pass), model.after_backward(self._meetings.end_pass)]
 
     def step(self) -> AbstractContextManager[object]:
-        """See `Replicas`."""
+        """See `NormRanks`."""
         return self._meetings.step()
 
     def meet(self, layer: BatchNorm, count: int, *, is_backward: bool) -> int | None:
-        """See `Replicas`."""
+        """See `NormRanks`."""
         number = self._numbers[id(layer)]
         return self._meetings.meet(-number if is_backward else number, count)
 
     def sum(self, array: Any) -> None:
-        """See `Replicas`."""
+        """See `NormRanks`."""
         self._group.all_reduce(array, algorithm=STABLE)
 
     def remove(self) -> None:

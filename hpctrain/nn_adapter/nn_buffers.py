@@ -15,7 +15,6 @@ import numpy as np
 from hpctrain.arrays.library import namespace_of, on_host
 from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
-from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 
 
@@ -80,7 +79,7 @@ class NnBuffers:
         All ranks.
         """
         own, agreed = [array.copy() for array in self.named.values()], self._agreed.copy()
-        self.take(self._group.all_reduce(self.notes(), Op.SUM, STABLE))
+        self.take(self._group.all_reduce(self.notes(), algorithm=STABLE))
         try:
             yield
         finally:

@@ -12,6 +12,8 @@ from hpctrain.data.loader import Loader
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Job
 from hpctrain.job.strategies import STRATEGY_FACTS
+from hpctrain.nn.batch_norm import BatchNorm
+from hpctrain.nn.module import Module
 
 _ENOUGH_SAMPLES = 32  # the usual part of a GPU in published recipes, which do not synchronise
 _FEWEST_SAMPLES = 8  # below that, errors rise steeply: Wu and He, "Group normalization", ECCV 2018, figure 1
@@ -63,8 +65,7 @@ def choose_batch_norm(
     obstacle = obstacle_of_model
     if training.accumulate > 1 or training.micro_batch_tokens:
         obstacle = "a step has several passes (training.accumulate)"
-    is_exact = STRATEGY_FACTS[parallel.strategy].is_exact and parallel.consistency == "synchronous"
-    if setting == "auto" and (parallel.dedicated_servers or not is_exact):
+    if setting == "auto" and not _step_together(job):
         obstacle = f"parallel.strategy is {parallel.strategy}"
     if not obstacle:
         shared = "" if is_frozen else f"synchronised: it uses the samples of all {num_replicas:,} replicas"
@@ -81,6 +82,28 @@ def choose_batch_norm(
             f"{_FEWEST_SAMPLES} samples, with a larger batch or fewer ranks. {_ACCEPT}"
         )
     return BatchNormChoice(header=local, obstacle=obstacle, refusal=refusal)
+
+
+def set_nn_batch_norm(model: Module, job: Job, num_replicas: int, num_samples: int) -> BatchNormChoice:
+    """Choose for a user's model of `hpctrain.nn`, before it is distributed. Raises SettingsError."""
+    layers = [layer for layer in model.modules() if isinstance(layer, BatchNorm)]
+    if not layers:
+        return BatchNormChoice()
+    batch_size = job.training.batch_per_rank * num_replicas or job.training.batch_size
+    has_single = 0 < num_samples % batch_size < 2 * num_replicas and not job.data.drop_last
+    obstacle = "" if _step_together(job) else f"parallel.strategy is {job.parallel.strategy}"
+    choice = choose_batch_norm(job, num_replicas, obstacle, is_frozen=False, has_single=has_single)
+    if choice.refusal:
+        raise SettingsError(choice.refusal)
+    for layer in layers:
+        layer.shares_statistics = choice.is_shared
+    return choice
+
+
+def _step_together(job: Job) -> bool:
+    parallel = job.parallel
+    is_exact = STRATEGY_FACTS[parallel.strategy].is_exact and parallel.consistency == "synchronous"
+    return is_exact and not parallel.dedicated_servers
 
 
 def refuse_sorted_parts(loader: Loader, num_classes: int, replicas: Group, obstacle: str) -> None:

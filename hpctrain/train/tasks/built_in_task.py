@@ -44,7 +44,7 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.run import Run
 from hpctrain.run.saving.model_state import ModelState
-from hpctrain.train.batch_norm import BatchNormChoice, holds_ranges, refuse_sorted_parts
+from hpctrain.train.batch_norm import BatchNormChoice, holds_ranges, refuse_sorted_parts, set_nn_batch_norm
 from hpctrain.train.build_model import BuiltInWorkload, create_model, engine_builder, first_samples, model_takes_ids
 from hpctrain.train.data_advice import notes_on_unequal_parts
 from hpctrain.train.engines.build_engine import check_lr_factors, import_library
@@ -55,7 +55,6 @@ from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.micro_batches import num_accumulated
 from hpctrain.train.node_samples import NodeSamples
 from hpctrain.train.rate_factor import replicas_of_rate
-from hpctrain.train.tasks.nn_batch_norm import set_batch_norm
 from hpctrain.train.weights_origin import preparation_of, read_origin
 
 if TYPE_CHECKING:  # most jobs do not need these imports
@@ -156,7 +155,7 @@ class BuiltInTask:
         run.flops.per_sample = model.flops_per_sample if isinstance(model, LayerBlocks) else None
         batch_norm = BatchNormChoice()
         if isinstance(model, NnBlocks):
-            batch_norm = ranks.each(lambda: set_batch_norm(model.model, job, mesh.axes["data"], len(data.train)))
+            batch_norm = ranks.each(lambda: set_nn_batch_norm(model.model, job, mesh.axes["data"], len(data.train)))
         workload = BuiltInWorkload(job, data, group)
         cut = _TimedCut(job, workload, model, run.checkpoint.state if run.checkpoint else {}, expected)
         accumulate = num_accumulated(job.training, group.size, len(data.train))
