@@ -20,6 +20,7 @@ LAYERS: dict[str, tuple[tuple[int, ...], ...]] = {
     "Sigmoid": _ROWS,
     "Dropout": _ROWS,
     "LayerNorm": _ROWS,
+    "BatchNorm": _IMAGES,
     "Residual": _ROWS,
     "Flatten": _IMAGES,
     "LastPosition": _SEQUENCES,

@@ -52,6 +52,8 @@ def layers(name: str, shape: Shape) -> tuple[nn.Module, torch.nn.Module]:
             return nn.Dropout(np, 0.1, seed=0, name="dropout"), torch.nn.Dropout(0.1)
         case "LayerNorm":
             return nn.LayerNorm(np, width), torch.nn.LayerNorm(width)
+        case "BatchNorm":
+            return nn.BatchNorm(np, channels), torch.nn.BatchNorm2d(channels)
         case "Residual":
             return nn.Residual([nn.ReLU(np)]), Function(lambda x: x + x.relu())
         case "Flatten":
@@ -75,7 +77,8 @@ def layer_calls(name: str, shape: Shape) -> dict[str, Call]:
     ours, theirs = layers(name, shape)
     nn.initialize(ours, seed=0)
     parameters = [parameter for _, parameter in ours.named_parameters()]
-    theirs.load_state_dict({key: torch.from_numpy(parameter.value) for key, parameter in ours.named_parameters()})
+    state = {key: parameter.value for key, parameter in ours.named_parameters()} | dict(ours.named_buffers())
+    theirs.load_state_dict({key: torch.from_numpy(array) for key, array in state.items()})
     # As in a text, a few tokens are frequent.
     x = random.zipf(1.2, shape[:2]) % shape[2] if name == "Embedding" else random.standard_normal(shape, "float32")
     ids = np.arange(len(x))

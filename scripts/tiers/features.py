@@ -263,7 +263,8 @@ FEATURES = {
         ),
     ),
     "own_layers": Feature(
-        "*own_layers* */test_nn_factory.py */test_nn_loop.py */test_numpy_examples.py",
+        "*own_layers* */test_nn_factory.py */test_nn_loop.py */test_nn_buffers.py */test_random_nn_models.py "
+        "*/test_numpy_examples.py",
         ("examples/test_numpy_examples.py::test_the_commands_of_the_page_work_without_torch",),
     ),
     "benchmarks": Feature("*benchmarks*", ("test_benchmarks.py::test_it_runs_at_a_tiny_size[all_reduce]",)),

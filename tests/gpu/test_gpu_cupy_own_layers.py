@@ -71,6 +71,16 @@ def test_a_job_resumes_on_numpy_with_the_same_losses(two, tmp_path, stages):
     assert resumed.last["test_loss"] == pytest.approx(expected.last["test_loss"], rel=1e-8)
 
 
+def test_batch_norm_and_ties_resume_on_numpy(two, tmp_path):
+    job = *JOB, "model.factory=support.own_layers:network", "model.options={middle='BatchNorm',tied=true}"
+    expected = two.call(cases.job, tmp_path / "numpy", *job, NUMPY, "training.max_steps=5")
+    first = two.call(cases.job, tmp_path / "cupy", *job, CUPY, "parallel.shard=optimizer", "training.max_steps=3")
+    assert first.device.startswith("cuda")
+    resumed = two.call(cases.job, tmp_path / "cupy", *job, NUMPY, "parallel.shard=none", "training.max_steps=5")
+    assert resumed.losses == pytest.approx(expected.losses, rel=1e-8)
+    assert resumed.last["test_loss"] == pytest.approx(expected.last["test_loss"], rel=1e-8)
+
+
 def test_evaluate_and_load_model_read_a_job_of_two_stages(two, tmp_path, monkeypatch):
     expected = two.call(cases.job, tmp_path / "numpy", *OWN, NUMPY, "training.max_steps=3")
     two.call(cases.job, tmp_path / "cupy", *OWN, CUPY, "parallel.pipeline=2", "training.max_steps=3")

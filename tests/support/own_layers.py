@@ -76,7 +76,8 @@ def network(xp, dtype, seed, input_shape, num_outputs, width=7, tied=False, drop
     """It has 9 blocks with weights, enough for two chunks on each of four stages. `tied`: two of them are one."""
     square = [nn.Linear(xp, width, width, dtype) for _ in range(4)]
     layers = [nn.Flatten(), nn.Linear(xp, prod(input_shape), width, dtype), nn.Tanh(xp), square[0]]
-    layers += [globals()[middle](xp, width, dtype), nn.Dropout(xp, dropout, seed=seed, name="drop"), square[1]]
+    make_middle = globals().get(middle) or getattr(nn, middle)
+    layers += [make_middle(xp, width, dtype), nn.Dropout(xp, dropout, seed=seed, name="drop"), square[1]]
     layers += [Gated(xp, width, dtype), nn.Residual([square[2], nn.GELU(xp)]), nn.LayerNorm(xp, width, dtype)]
     layers += [square[0] if tied else square[3], nn.Linear(xp, width, num_outputs, dtype)]
     model = nn.Sequential(layers)
