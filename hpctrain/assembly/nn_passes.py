@@ -65,6 +65,7 @@ class NnChunks:
 
     joins_samples = False
     norm_replicas: NormRanks | None = None
+    _undone: BufferCopies | None = None
 
     def __init__(
         self, model: Any, xp: Any, loss: Loss, chunks: Mapping[int, Module] | None = None, domain: DomainPart = WHOLE
@@ -88,7 +89,11 @@ class NnChunks:
             dropout.key(batch.epoch, ids)
         if inputs is None:
             inputs = map_arrays(batch.inputs, self._to_device)
+        if self._undone:
+            self._undone.take()
         outputs, saved = self._chunks[chunk].forward_pass(inputs)
+        if self._undone:
+            self._undone.put_back()
         return NnPass(batch, chunk, outputs, saved)
 
     def _to_device(self, array: Any) -> Any:
@@ -98,15 +103,14 @@ class NnChunks:
 
     @contextmanager
     def unobserved(self) -> Iterator[None]:
-        """Afterwards the buffers are as before."""
-        buffers, replicas = BufferCopies(self.model), self.norm_replicas
-        buffers.take()
+        """Its forward passes leave the buffers as they were. A backward pass may end with their average."""
+        replicas, self._undone = self.norm_replicas, BufferCopies(self.model)
         if replicas:
             replicas.has_samples = False
         try:
             yield
         finally:
-            buffers.put_back()
+            self._undone = None
             if replicas:
                 replicas.has_samples = True
 

@@ -21,9 +21,9 @@ class FactoryBlocks(NnBlocks):
 
     domain = WHOLE
 
-    def __init__(self, create: Callable[[], Module]) -> None:
-        """`create` calls the factory. Raises ModelError."""
-        super().__init__(create(), {})
+    def __init__(self, create: Callable[[], Module], made: Module | None = None) -> None:
+        """`create` calls the factory; `made` is the result of an earlier call. Raises ModelError."""
+        super().__init__(create() if made is None else made, {})
         self._create, self._axes = create, ModelAxes()
         self._note: list[Note] = []  # of the last `build_copy`
 

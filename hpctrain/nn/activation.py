@@ -123,7 +123,7 @@ def _tanh_backward(y: Array, gradient: Array) -> Array:
 @fused(Elementwise("sigmoid", "T x", "T y", "y = 1 / (1 + exp(-x))"))
 @in_pieces()
 def _sigmoid(x: Array, *, xp: ArrayModule) -> Array:
-    with np.errstate(over="ignore"):  # 1 / inf is the right result
+    with np.errstate(over="ignore", under="ignore"):  # 1 / inf is the right result
         return 1 / (xp.exp(x * -1.0) + 1)
 
 

@@ -36,7 +36,7 @@ class BatchNorm(LayerNorm):
 
     It takes rows (n, features), and sequences or images (n, features, ...). Each feature gets the mean 0 and the
     variance 1, and then a learned scale and shift. After `eval()`, the layer uses running means of these statistics
-    instead. See Ioffe and Szegedy 2015, "Batch normalization". The weights are 0 until you call `nn.initialize`.
+    instead. See Ioffe and Szegedy 2015, "Batch normalization". The scale begins at 1, and the shift at 0.
 
     In a job, `model.sync_batch_norm` decides whether the layer uses the samples of all replicas. In your own loop, it
     uses them in `hpctrain.forward_backward`, unless a step has several passes. A pipeline refuses the layer.
@@ -53,7 +53,6 @@ class BatchNorm(LayerNorm):
 
     Example:
         layer = hpctrain.nn.BatchNorm(np, 4, "float32")
-        hpctrain.nn.initialize(layer, seed=0)
         assert abs(layer.forward(x.numpy()).mean()) < 1e-6
     """
 
@@ -64,6 +63,7 @@ class BatchNorm(LayerNorm):
         self, xp: ArrayModule, features: int, dtype: str = "float32", *, momentum: float = 0.1, eps: float = EPS
     ) -> None:
         super().__init__(xp, features, dtype)
+        self.weight.value[...] = 1  # a model of a user's own layers may never call `initialize`
         self._momentum, self._eps = momentum, eps
         self.running_mean, self.running_var = xp.zeros(features, dtype), xp.ones(features, dtype)
         self.num_batches_tracked = xp.zeros((), "int64")
@@ -102,8 +102,8 @@ class BatchNorm(LayerNorm):
         count = own_count if shared_count is None else shared_count
         if count == 1:
             raise ModelError(
-                "a BatchNorm got one value for each feature, which has no variance: use larger batches, or leave out a "
-                "last batch of one sample, as data.drop_last=true does"
+                "a BatchNorm got one value for each feature, which has no variance: give each pass several samples, "
+                "or leave out a short last batch, as data.drop_last=true does"
             )
         mean = sum_over(x, axes) / max(own_count, 1)
         centred = x - _by_feature(mean, x)

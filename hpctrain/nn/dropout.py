@@ -28,6 +28,8 @@ from hpctrain.errors import ModelError
 from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 from hpctrain.nn.wrong_shape import wrong_shape
 
+PassKeys = tuple[int, "Array | None", int]
+
 
 class Dropout(Module):
     """A layer that sets a random fraction of its input to 0 in training, like torch.nn.Dropout.
@@ -75,6 +77,12 @@ class Dropout(Module):
         self._epoch, self._ids = epoch, ids if package_of(ids) == "cupy" else np.asarray(ids)
         self.num_calls = 0
 
+    def swap_pass(self, earlier: PassKeys | None = None) -> PassKeys:
+        """Internal: return what decides the next mask. With an `earlier` result, that mask is drawn again."""
+        present = self._epoch, self._ids, self.num_calls
+        self._epoch, self._ids, self.num_calls = earlier or present
+        return present
+
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """Any shape (n, ...).
 
@@ -84,7 +92,7 @@ class Dropout(Module):
 
     def _drop(self, x: Array, number: Callable[[Array], Array]) -> tuple[Array, Saved]:
         call = self.num_calls
-        self.num_calls += 1
+        self.num_calls += self.training or self._scale is not None
         if self.p <= 0 or self._scale is None:
             return x, None
         if not x.ndim:

@@ -228,6 +228,7 @@ def binary_cross_entropy(
     """
     targets = _like_outputs(targets, logits)
     if weights is not None:
+        weights = xp.asarray(weights)
         sides = zip(weights.shape[::-1], logits.shape[::-1], strict=False)
         if weights.ndim > logits.ndim or any(own not in (1, wanted) for own, wanted in sides):
             raise ModelError(f"weights of shape {weights.shape} cannot be broadcast to logits of shape {logits.shape}")

@@ -5,7 +5,7 @@ Only shapes, dtypes and identities are compared, so a GPU is never waited for.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -38,6 +38,7 @@ class _AfterForward(NamedTuple):
     input_kind: tuple[tuple[int, ...], Any] | None  # shape and dtype, if the input has a gradient
     attributes: dict[Place, int]  # see `Assignments.call`
     number: int
+    dropouts: Sequence[tuple[Any, Any]] = ()  # the inner ones, each with the keys that it had before the pass
 
 
 class _AfterInput(NamedTuple):
@@ -71,6 +72,7 @@ class OwnPasses:
         forward = layer._forward
         if self.first_training and layer.training:
             forward, self.first_training = partial(self.first_training, layer, forward), None
+        dropouts = [(inner, inner.swap_pass()) for inner in layer.modules() if hasattr(inner, "swap_pass")]
         result, attributes = self._assignments.call(layer, forward, x)
         output, saved = self._pair(layer, result, "_forward", "output, saved")
         self._num_forward += 1
@@ -79,7 +81,8 @@ class OwnPasses:
             self._overwritten_until = self._num_forward
         self._output = memory
         is_real = getattr(getattr(x, "dtype", None), "kind", "") == "f"
-        self._last = _AfterForward(saved, (x.shape, x.dtype) if is_real else None, attributes, self._num_forward)
+        input_kind = (x.shape, x.dtype) if is_real else None
+        self._last = _AfterForward(saved, input_kind, attributes, self._num_forward, dropouts)
         return output, self._last
 
     def _state_of(self, saved: Any) -> _AfterForward:
@@ -97,7 +100,7 @@ class OwnPasses:
             input_gradient, kept = self.backward_input(layer, gradient, state)
             self.backward_weight(layer, kept)
             return input_gradient
-        result, _ = self._call(layer, "_backward", state.attributes, gradient, state.saved)
+        result, _ = self._call_backward(layer, "_backward", state, gradient)
         return self._checked_gradient(layer, "_backward", result, state)
 
     def backward_input(self, layer: Any, gradient: Any, saved: Any) -> tuple[Any, _AfterInput]:
@@ -107,7 +110,7 @@ class OwnPasses:
             self._object(layer, "_forward writes each output into the same array, which other passes still need")
         if state.number != self._num_forward:
             self._check_inner_layers(layer)
-        result, attributes = self._call(layer, "_backward_input", state.attributes, gradient, state.saved)
+        result, attributes = self._call_backward(layer, "_backward_input", state, gradient)
         input_gradient, kept = self._pair(layer, result, "_backward_input", "input_gradient, kept")
         input_gradient = self._checked_gradient(layer, "_backward_input", input_gradient, state)
         return input_gradient, _AfterInput(kept, state.attributes | attributes)
@@ -151,6 +154,15 @@ class OwnPasses:
                 "NumPy scalars of the layer the dtype of its input",
             )
         return gradient
+
+    def _call_backward(self, layer: Any, method: str, state: _AfterForward, gradient: Any) -> tuple[Any, Any]:
+        """The method may repeat its forward pass to save memory, which must then draw the same masks."""
+        present = [(dropout, dropout.swap_pass(keys)) for dropout, keys in state.dropouts]
+        try:
+            return self._call(layer, method, state.attributes, gradient, state.saved)
+        finally:
+            for dropout, keys in reversed(present):
+                dropout.swap_pass(keys)
 
     def _call(self, layer: Any, method: str, earlier: Mapping[Place, int], *arguments: Any) -> tuple[Any, Any]:
         """See `Assignments.call`. `earlier`: what this pass has assigned. The method may put that back itself."""

@@ -46,6 +46,8 @@ def mistake_in_update(optimizer: Any, like: Any) -> str:
                 "does not move the weights by their gradient: _update must change them in place, as in value -= step, "
                 "and not by value = value - step"
             )
+        if np.array_equal(whole[:, 0], _history(optimizer, like, start, gradients, _WHOLE, _LR / 2)[:, 0]):
+            return "ignores the argument lr of _update, which has the schedule and lr_factors: multiply the step by it"
         for row, name in enumerate(optimizer.slots, start=1):
             if whole[:, row].any():
                 continue
@@ -62,7 +64,7 @@ def mistake_in_update(optimizer: Any, like: Any) -> str:
 
 
 def _history(
-    optimizer: Any, like: Any, start: np.ndarray, gradients: np.ndarray, pieces: tuple[slice, ...]
+    optimizer: Any, like: Any, start: np.ndarray, gradients: np.ndarray, pieces: tuple[slice, ...], lr: float = _LR
 ) -> np.ndarray:
     """The weights and the slots after each step, (steps, *start.shape)."""
     library = library_of(like)
@@ -81,7 +83,7 @@ def _history(
             tried.num_steps = num_steps
             value, *slots = (arrays[row, piece] for row in range(len(start)))
             try:
-                tried._update(value, gradient[piece], slots, np.empty_like(value), _LR)
+                tried._update(value, gradient[piece], slots, np.empty_like(value), lr)
             except Exception as error:
                 error.add_note(f"in a trial of _update, whose arrays have one dimension and here {len(value)} numbers")
                 raise

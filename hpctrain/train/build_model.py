@@ -20,15 +20,25 @@ from hpctrain.job.settings import Job
 from hpctrain.layout.slabs import WHOLE
 from hpctrain.models.build import build_nn, built_in_model, built_in_size
 from hpctrain.models.model_size import SizeCheck
+from hpctrain.nn.ids import takes_ids
+from hpctrain.nn.module import Module
 from hpctrain.optim.build import slots_per_weight
 from hpctrain.train.engines.build_engine import Build, EngineBuilder
 from hpctrain.train.engines.engine import TimedEngine
 
 
-def create_model(job: Job, data: OpenedData, size_check: SizeCheck | None = None, *, sharded: bool = False) -> Blocks:
+def create_model(
+    job: Job,
+    data: OpenedData,
+    size_check: SizeCheck | None = None,
+    *,
+    sharded: bool = False,
+    made: Module | None = None,
+) -> Blocks:
     """The whole model. The weights of a built-in one have no memory yet.
 
     `size_check`: gets the size of the model before it takes much memory. `sharded`: see `LayerBlocks`.
+    `made`: what `call_factory` has already returned for these data.
 
     Raises ModelError if model and data do not fit together.
     """
@@ -44,7 +54,7 @@ def create_model(job: Job, data: OpenedData, size_check: SizeCheck | None = None
         from hpctrain.models.nn_factory_blocks import FactoryBlocks
         from hpctrain.nn.own_model import notes_on_zeros
 
-        own = FactoryBlocks(partial(build_nn, settings, xp, **sizes))
+        own = FactoryBlocks(partial(call_factory, job, shape, num_outputs), made)
         if size_check:
             size_check.check(own.size)
         if not job.training.initial_weights:
@@ -64,15 +74,17 @@ def create_model(job: Job, data: OpenedData, size_check: SizeCheck | None = None
     )
 
 
-def model_takes_ids(job: Job, sample_shape: tuple[int, ...], num_outputs: int) -> bool:
-    """Whether the job has a user's model of `hpctrain.nn` that takes ids. Calls its factory, on the current GPU."""
-    if not job.model.factory or job.model.engine == "torch":
-        return False
-    from hpctrain.nn.ids import takes_ids
-
+def call_factory(job: Job, sample_shape: tuple[int, ...], num_outputs: int) -> Module:
+    """The user's model of `hpctrain.nn`, on the current GPU."""
     sizes = {"input_shape": sample_shape, "num_outputs": num_outputs}
     xp: Any = import_module(job.model.engine)
-    return takes_ids(build_nn(job.model, xp, **sizes, seed=job.run.seed, dtype=job.training.dtype))
+    return build_nn(job.model, xp, **sizes, seed=job.run.seed, dtype=job.training.dtype)
+
+
+def model_takes_ids(job: Job, sample_shape: tuple[int, ...], num_outputs: int) -> bool:
+    """Whether the job has a user's model of `hpctrain.nn` that takes ids. Calls its factory."""
+    is_own = job.model.factory and job.model.engine != "torch"
+    return bool(is_own and takes_ids(call_factory(job, sample_shape, num_outputs)))
 
 
 class BuiltInWorkload:

@@ -38,6 +38,8 @@ from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.model_parallel.nn_blocks import NnBlocks
 from hpctrain.models.layers.blocks import LayerBlocks
 from hpctrain.nn.hidden_state import refuse_hidden_state
+from hpctrain.nn.ids import takes_ids
+from hpctrain.nn.module import Module
 from hpctrain.optim.learning_rate import learning_rate
 from hpctrain.parallel.division import Division, divides_model
 from hpctrain.parallel.plan import Plan
@@ -45,7 +47,7 @@ from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.run import Run
 from hpctrain.run.saving.model_state import ModelState
 from hpctrain.train.batch_norm import BatchNormChoice, holds_ranges, refuse_sorted_parts, set_nn_batch_norm
-from hpctrain.train.build_model import BuiltInWorkload, create_model, engine_builder, first_samples, model_takes_ids
+from hpctrain.train.build_model import BuiltInWorkload, call_factory, create_model, engine_builder, first_samples
 from hpctrain.train.data_advice import notes_on_unequal_parts
 from hpctrain.train.engines.build_engine import check_lr_factors, import_library
 from hpctrain.train.engines.engine import Engine
@@ -73,6 +75,7 @@ class BuiltInTask:
 
     def __init__(self, job: Job, run: Run, staged: StagedCopies | None) -> None:
         self._run, self._staged = run, staged
+        self._made: dict[tuple[tuple[int, ...], int], Module] = {}  # by the factory, for these sizes; until it is used
         expect_delay = run.session.world.watchdog.recorder.expect_delay
         self._retries = Retries(
             job.data.retries, job.data.timeout_seconds, lambda: bool(run.stop_request), expect_delay
@@ -107,11 +110,12 @@ class BuiltInTask:
         return data
 
     def _takes_ids(self, job: Job, sample_shape: tuple[int, ...], num_outputs: int) -> bool:
-        """All ranks. The factory needs the sizes of the data, so this model is created only to look at it."""
+        """All ranks. The factory needs the sizes of the data, and may draw other weights at a second call."""
         ranks = self._run.session.world.ranks
         ranks.each(lambda: import_library(job.model.engine))
         ranks.each(lambda: self._run.compute_with(job.model.engine))
-        return ranks.each(lambda: model_takes_ids(job, sample_shape, num_outputs))
+        model = self._made[sample_shape, num_outputs] = ranks.each(lambda: call_factory(job, sample_shape, num_outputs))
+        return takes_ids(model)
 
     def _has_gpu(self, job: Job) -> bool:
         """Any rank. Data are opened before the library is imported, so that wrong ones are refused quickly."""
@@ -151,7 +155,8 @@ class BuiltInTask:
         builder = engine_builder(job, data, group)
         room = agreed_room(job.parallel, group, run.checkpoint)
         fits = size_check(job, data.train, mesh, room, data.decoded_copy, run.note, data.test)
-        model = ranks.each(lambda: create_model(job, data, fits, sharded=job.parallel.shard == "parameters"))
+        sizes, is_sharded = (data.train.sample_shape, data.train.num_outputs), job.parallel.shard == "parameters"
+        model = ranks.each(lambda: create_model(job, data, fits, sharded=is_sharded, made=self._made.pop(sizes, None)))
         run.flops.per_sample = model.flops_per_sample if isinstance(model, LayerBlocks) else None
         batch_norm = BatchNormChoice()
         if isinstance(model, NnBlocks):

@@ -40,8 +40,32 @@ class Listed(Centre):
 
 class Replaced(Listed):
     def _forward(self, x):
-        self.mean = self.mean + 1
+        self.mean = self.mean + self.training
         return x, None
+
+
+class LearnsAlways(Listed):
+    def _forward(self, x):
+        self.mean += 1
+        return x, None
+
+
+class Caches(Centre):
+    """Keeps its input and its noise, and makes a constant at its first pass."""
+
+    random, cache, scales = np.random.default_rng(0), None, None
+
+    def _forward(self, x):
+        if self.scales is None:
+            self.scales, self.factor = np.linspace(1, 2, 6, dtype=x.dtype), 0.5
+        self.cache = {"x": x}
+        return x * self.scales * self.factor, None
+
+
+class Noisy(Caches):
+    def _forward(self, x):
+        self.noise = self.random.standard_normal(x.shape, x.dtype)
+        return x + self.noise, None
 
 
 class StartsWithNone(Centre):
@@ -144,13 +168,39 @@ def test_stages_refuse_batch_norm(world, tmp_path):
     ("name", "message"),
     [
         ("Centre", r'the layer "4" \(Centre\) changes self.mean in training, and needs that'),
-        ("StartsWithNone", "changes mean in self.statistics in training"),
+        ("StartsWithNone", "changes self.statistics in training"),
+        ("LearnsAlways", 'changes its buffer "mean" in evaluations too'),
         ("Replaced", 'the buffer "4.mean" has been replaced by another array'),
     ],
 )
 def test_state_that_no_checkpoint_would_have_is_refused(world, tmp_path, name, message):
     with pytest.raises(ModelError, match=message):
         alone(world, tmp_path, middle(name))
+
+
+@pytest.mark.parametrize("name", ["Caches", "Noisy"])
+def test_arrays_that_are_not_learned_need_no_buffer(world, tmp_path, name):
+    assert np.isfinite(alone(world, tmp_path, middle(name))["test_loss"])
+
+
+def test_a_job_calls_its_factory_once(world, tmp_path, monkeypatch):
+    calls, initialize = [], nn.initialize
+    monkeypatch.setattr(nn, "initialize", lambda *arguments: calls.append(initialize(*arguments)))
+    alone(world, tmp_path)
+    assert len(calls) == 1
+
+
+def test_ranks_without_samples_get_the_running_statistics(group):
+    model, whole = (nn.Sequential([nn.BatchNorm(np, 3, "float64")]) for _ in range(2))
+    model, optimizer = hpctrain.distribute(model, optim.Sgd(model.named_parameters(), 0.1), group=group)
+    inputs = np.arange(6.0).reshape(2, 3) ** 2
+    whole.forward(inputs)
+    own = inputs if group.rank == 0 else inputs[:0]
+    hpctrain.forward_backward(model, lambda y, _: (y.sum(1), np.ones_like(y)), own, own)
+    optimizer.step()
+    for (_, array), (_, expected) in zip(model.named_buffers(), whole.named_buffers(), strict=True):
+        np.testing.assert_allclose(array, expected, rtol=1e-12)
+    hpctrain.close(model)
 
 
 @pytest.mark.parametrize("settings", [{}, {"strategy": "local_sgd"}], ids=str)

@@ -90,6 +90,18 @@ def test_a_layer_at_two_places_draws_two_masks() -> None:
     check_gradients(model, X[:3])
 
 
+def test_a_layer_that_repeats_its_forward_pass_gets_the_same_mask() -> None:
+    class Recomputes(Sequential):
+        def _forward(self, x: np.ndarray) -> tuple[np.ndarray, object]:
+            return super()._forward(x)[0], x
+
+        def _backward(self, gradient: np.ndarray, x: np.ndarray) -> np.ndarray:
+            return super()._backward(gradient, super()._forward(x)[1])
+
+    model = Recomputes([keyed()])
+    np.testing.assert_array_equal(model.forward(X), model.backward(X))
+
+
 @pytest.mark.parametrize("p", [-0.1, 1])
 def test_a_share_that_leaves_nothing_or_is_negative_is_refused(p: float) -> None:
     with pytest.raises(ModelError, match="p must be at least 0 and below 1"):

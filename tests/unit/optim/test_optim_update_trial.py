@@ -52,6 +52,10 @@ def rebinds_slot(self, value, gradient, slots, scratch, lr):
     value -= lr * slots[0]
 
 
+def ignores_lr(self, value, gradient, slots, scratch, lr):
+    value -= self.lr * gradient
+
+
 def looks_ahead(self, value, gradient, slots, scratch, lr):
     (slow,) = slots
     value -= lr * min(self.num_steps // 100, 1) * np.tanh(gradient)
@@ -66,6 +70,7 @@ def looks_ahead(self, value, gradient, slots, scratch, lr):
         *((with_update(update), "in several pieces") for update in (clips, counts, keeps_means, draws)),
         (Lars(parameters(), lr=0.1), "the optimizer Lars gives another result"),
         (with_update(rebinds_value), "does not move the weights"),
+        (with_update(ignores_lr), "ignores the argument lr"),
         (with_update(rebinds_slot), 'reads its slot "mean", but never changes it'),
         (with_update(descends, slots="mean"), "must have a tuple of different names"),
         (with_update(descends, step=lambda self: optim.Optimizer.step(self)), r"overrides step\(\)"),
