@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -23,14 +24,19 @@ from hpctrain.nn.own_passes import title
 from hpctrain.nn.ties import reached_parameters
 
 
-def refuse_hidden_state(model: Module) -> None:
-    """Let the first training pass of each of the user's layers raise ModelError if the layer has such arrays."""
+def watch_hidden_state(model: Module, warn: Callable[[str], None] | None = None) -> None:
+    """Let the first training pass of each of the user's layers raise ModelError if the layer has such arrays.
+
+    A loop may save them itself, so it passes `warn`.
+    """
     for _, layer in named_modules(model):
         if layer.own_passes:
-            layer.own_passes.first_training = _checked_forward
+            layer.own_passes.first_training = partial(_checked_forward, warn=warn)
 
 
-def _checked_forward(layer: Module, forward: Callable[[Array], Saved], x: Array) -> Saved:
+def _checked_forward(
+    layer: Module, forward: Callable[[Array], Saved], x: Array, warn: Callable[[str], None] | None
+) -> Saved:
     try:
         before = _copy(layer)
     except Exception:  # such as for an open file
@@ -38,7 +44,10 @@ def _checked_forward(layer: Module, forward: Callable[[Array], Saved], x: Array)
     result = forward(x)
     with suppress(TypeError):  # the pass has added an attribute that cannot be copied
         if mistake := _changed_by_evaluation(layer, x) or _unlisted(layer, before, x):
-            raise ModelError(f"{title(layer, layer.own_passes.path if layer.own_passes else '')} {mistake}")
+            text = f"{title(layer, layer.own_passes.path if layer.own_passes else '')} {mistake}"
+            if warn is None:
+                raise ModelError(text)
+            warn(text)
     return result
 
 

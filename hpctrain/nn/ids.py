@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hpctrain.nn.embedding import Embedding
 from hpctrain.nn.module import Module
+from hpctrain.nn.own_passes import is_own
 from hpctrain.nn.reshape import Flatten
 from hpctrain.nn.sequential import Sequential
 
@@ -15,4 +16,4 @@ def takes_ids(model: Module) -> bool:
     if isinstance(model, Sequential):
         layers = [layer for layer in model.layers if type(layer) is not Flatten]
         return bool(layers) and takes_ids(layers[0])
-    return isinstance(model, Embedding)
+    return isinstance(model, Embedding) and not is_own(type(model), "_forward")  # which may quantise real numbers

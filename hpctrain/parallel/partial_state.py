@@ -14,6 +14,7 @@ from hpctrain.arrays.parts import read_part
 from hpctrain.collectives.group import Group
 from hpctrain.layout.parts import Parts, held_shape, whole_shape
 from hpctrain.layout.shards import Slices
+from hpctrain.parallel.memory import is_torch
 from hpctrain.parallel.state import ArrayKind, Described, Segment, StateSource, parameters_in
 from hpctrain.parallel.trainable import Trainable
 
@@ -42,7 +43,7 @@ def by_every_name(model: Any, parts: PartsByName) -> PartsByName:
 def names_of_weights(model: Any) -> dict[str, list[str]]:
     """By each name of a parameter that layers of a torch module share, all of its names."""
     names: dict[int, list[str]] = {}
-    for name, parameter in model.named_parameters(remove_duplicate=False) if hasattr(model, "state_dict") else ():
+    for name, parameter in model.named_parameters(remove_duplicate=False) if is_torch(model) else ():
         names.setdefault(id(parameter), []).append(name)
     return {name: alike for alike in names.values() if len(alike) > 1 for name in alike}
 

@@ -23,6 +23,7 @@ from hpctrain.model_parallel.forward_backward.nn_user_loss import NnUserLoss
 from hpctrain.model_parallel.forward_backward.step_failures import check_call, sum_of_stages
 from hpctrain.model_parallel.loop_division import NnLoopDivision
 from hpctrain.model_parallel.nn_blocks import may_skip_input_gradient
+from hpctrain.nn.hidden_state import watch_hidden_state
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.module import Module
 from hpctrain.nn.own_model import make_strict, notes_on_zeros
@@ -57,7 +58,10 @@ class NnLoopPasses:
         for note in () if self._plan.world.rank else notes_on_zeros(own, model):
             warn_caller(note)
         self._xp: Any = import_module(package_of(synchronizer.trainable.buckets[0].weights))
-        self._loss = NnUserLoss(checks=not synchronizer.settings or synchronizer.settings.check)
+        checks = not synchronizer.settings or synchronizer.settings.check
+        if checks and not self._plan.axes["data"].rank:
+            watch_hidden_state(own, warn_caller)
+        self._loss = NnUserLoss(checks=checks)
         self._chunks = NnChunks(own, self._xp, Loss(self._loss), chunks)
         self._chunks.norm_replicas = trainable.norm_replicas
         self._first = chunks.get(0) if may_skip_input_gradient(model) and not self._plan.parts else None

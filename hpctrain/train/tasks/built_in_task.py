@@ -37,7 +37,7 @@ from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.model_parallel.nn_blocks import NnBlocks
 from hpctrain.models.layers.blocks import LayerBlocks
-from hpctrain.nn.hidden_state import refuse_hidden_state
+from hpctrain.nn.hidden_state import watch_hidden_state
 from hpctrain.nn.ids import takes_ids
 from hpctrain.nn.module import Module
 from hpctrain.optim.learning_rate import learning_rate
@@ -204,7 +204,7 @@ class BuiltInTask:
             engine.batch_norm = batch_norm
             cast("NnEngine", engine).norm_replicas = cast("NnTrainable", synchronizer.trainable).norm_replicas
             if not run.checkpoint:  # a stored run has passed this check, or is older
-                refuse_hidden_state(stage.model)
+                watch_hidden_state(stage.model)
 
         state = cut.chunks.state() if cut.chunks else {}
         part = self._with_loaders(job, data, synchronizer, engine, state, stage.domain)

@@ -183,6 +183,14 @@ def test_arrays_that_are_not_learned_need_no_buffer(world, tmp_path, name):
     assert np.isfinite(alone(world, tmp_path, middle(name))["test_loss"])
 
 
+def test_a_loop_is_warned_of_state_that_no_checkpoint_would_have(group):
+    model = nn.Sequential([Centre(), nn.Linear(np, 6, 1, "float64")])
+    hpctrain.distribute(model, optim.Sgd(model.named_parameters(), 0.1), group=group.alone())
+    with pytest.warns(UserWarning, match="changes self.mean in training"):
+        hpctrain.forward_backward(model, lambda y, _: (y.sum(1), np.ones_like(y)), np.ones((2, 6)), np.ones(2))
+    hpctrain.close(model)
+
+
 def test_a_job_calls_its_factory_once(world, tmp_path, monkeypatch):
     calls, initialize = [], nn.initialize
     monkeypatch.setattr(nn, "initialize", lambda *arguments: calls.append(initialize(*arguments)))

@@ -56,6 +56,10 @@ def ignores_lr(self, value, gradient, slots, scratch, lr):
     value -= self.lr * gradient
 
 
+def ends_early(self, value, gradient, slots, scratch, lr):
+    value -= lr * np.linspace(1, 0, 100)[self.num_steps] * gradient
+
+
 def looks_ahead(self, value, gradient, slots, scratch, lr):
     (slow,) = slots
     value -= lr * min(self.num_steps // 100, 1) * np.tanh(gradient)
@@ -83,7 +87,7 @@ def test_mistakes_are_refused_before_a_weight_changes(optimizer, message):
     assert optimizer.num_steps == 0
 
 
-@pytest.mark.parametrize("update", [descends, looks_ahead])
+@pytest.mark.parametrize("update", [descends, ends_early, looks_ahead])
 def test_unused_slots_warm_ups_and_periods_are_accepted(update):
     optimizer = with_update(update)
     optimizer.step()
