@@ -56,14 +56,19 @@ def _kernels(table: Array, rows: Array, vectors: Array) -> None:
 @fused(_kernels)
 def add_to_rows(table: Array, rows: Array, vectors: Array, *, xp: ArrayModule) -> None:
     """Add each of the vectors, (n, width), to its row, (n,) int64. A row may get several."""
-    if gpu_arrays_of(table) or not table.flags.c_contiguous:  # on a GPU, only for dtypes that have no kernel
+    if gpu_arrays_of(table):  # only for dtypes that have no kernel
         xp.add.at(table, rows, vectors)
         return
+    # Each row gets one addition, as it does if a layer of another stage shares the table.
+    used, rows = np.unique(rows, return_inverse=True)
+    sums = target = np.zeros((len(used), table.shape[1]), table.dtype)
+
     # NumPy's `add.at` is many times faster for single elements than for whole rows.
-    if isinstance(table, np.ndarray) and table.dtype == vectors.dtype == "float32" and table.shape[1] % 2 == 0:
-        table, vectors = table.view("complex64"), np.ascontiguousarray(vectors).view("complex64")  # half the indices
-    width = table.shape[1]
-    elements, columns, step = table.reshape(-1), xp.arange(width), max(_PIECE // max(width, 1), 1)
+    if table.dtype == vectors.dtype == "float32" and table.shape[1] % 2 == 0:
+        target, vectors = sums.view("complex64"), np.ascontiguousarray(vectors).view("complex64")  # half the indices
+    width = target.shape[1]
+    elements, columns, step = target.reshape(-1), np.arange(width), max(_PIECE // max(width, 1), 1)
     for start in range(0, len(rows), step):
         places = rows[start : start + step, None] * width + columns
-        xp.add.at(elements, places.reshape(-1), vectors[start : start + step].reshape(-1))
+        np.add.at(elements, places.reshape(-1), vectors[start : start + step].reshape(-1))
+    table[used] += sums

@@ -12,7 +12,6 @@ from hpctrain.arrays.library import package_of
 from hpctrain.base.signatures import signature_of
 from hpctrain.base.user_functions import find_function
 from hpctrain.errors import ModelError
-from hpctrain.model_parallel.forward_backward.nn_user_loss import NnUserLoss
 
 
 def find_loss(name: str, *, is_torch: bool) -> Callable[..., Any]:
@@ -38,6 +37,8 @@ class OwnArrayLoss:
 
     def __init__(self, name: str, *, has_classes: bool) -> None:
         """Raises ModelError."""
+        from hpctrain.model_parallel.forward_backward.nn_user_loss import NnUserLoss  # most jobs do not need it
+
         self._name, self._has_classes = name, has_classes
         self._function = find_loss(name, is_torch=False)
         self._checked = NnUserLoss(checks=True)

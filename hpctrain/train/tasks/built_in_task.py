@@ -35,7 +35,6 @@ from hpctrain.launch.cores import cores_of_node, usable_cores
 from hpctrain.launch.environment import slurm_memory_bytes
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.slabs import WHOLE, DomainPart
-from hpctrain.model_parallel.nn_blocks import NnBlocks
 from hpctrain.models.layers.blocks import LayerBlocks
 from hpctrain.nn.hidden_state import watch_hidden_state
 from hpctrain.nn.ids import takes_ids
@@ -61,6 +60,7 @@ from hpctrain.train.weights_origin import preparation_of, read_origin
 
 if TYPE_CHECKING:  # most jobs do not need these imports
     from hpctrain.costs.mesh_step import MeshStep
+    from hpctrain.model_parallel.nn_blocks import NnBlocks
     from hpctrain.nn_adapter.nn_trainable import NnTrainable
     from hpctrain.services.stage.staged import StagedCopies
     from hpctrain.train.engines.nn_engine import NnEngine
@@ -159,8 +159,9 @@ class BuiltInTask:
         model = ranks.each(lambda: create_model(job, data, fits, sharded=is_sharded, made=self._made.pop(sizes, None)))
         run.flops.per_sample = model.flops_per_sample if isinstance(model, LayerBlocks) else None
         batch_norm = BatchNormChoice()
-        if isinstance(model, NnBlocks):
-            batch_norm = ranks.each(lambda: set_nn_batch_norm(model.model, job, mesh.axes["data"], len(data.train)))
+        if job.model.factory:
+            own = cast("NnBlocks", model)
+            batch_norm = ranks.each(lambda: set_nn_batch_norm(own.model, job, mesh.axes["data"], len(data.train)))
         workload = BuiltInWorkload(job, data, group)
         cut = _TimedCut(job, workload, model, run.checkpoint.state if run.checkpoint else {}, expected)
         accumulate = num_accumulated(job.training, group.size, len(data.train))
@@ -200,7 +201,7 @@ class BuiltInTask:
         else:
             engine = ranks.each(lambda: builder.engine_of(stage, *synchronizer.optimizers))
         ranks.each(lambda: engine.prepare_backward(1 if run.privacy else plan.num_passes, plan.splits_backward))
-        if isinstance(model, NnBlocks):
+        if job.model.factory:
             engine.batch_norm = batch_norm
             cast("NnEngine", engine).norm_replicas = cast("NnTrainable", synchronizer.trainable).norm_replicas
             if not run.checkpoint:  # a stored run has passed this check, or is older
