@@ -99,7 +99,7 @@ class NnBlocks:
             for _, parameter in self.model.named_parameters():
                 axes.world.broadcast(parameter.value)
             for _, array in self.model.named_buffers():
-                array[...] = axes.world.broadcast(array.flatten()).reshape(array.shape)
+                array[...] = axes.world.broadcast(array.reshape(-1).copy()).reshape(array.shape)
 
     def _some_layers(self) -> str:
         """The user's own ones, or else those with weights."""

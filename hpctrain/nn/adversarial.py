@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from hpctrain.nn.dropout import Dropout
 from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
 from hpctrain.nn.sequential import Sequential
 
@@ -66,6 +67,9 @@ class Adversarial(Module):
         real, classes = x[:, : -self._num_classes], x[:, -self._num_classes :]
         drawn, of_generator = generator.forward_pass(classes)
         score, of_real = discriminator.forward_pass(x)
+        for layer in discriminator.modules():
+            if isinstance(layer, Dropout):
+                layer.num_calls = 0  # a real and a generated sample share their masks, as in the model for torch
         score_of_drawn, of_drawn = discriminator.forward_pass(concatenate([drawn, classes], axis=1))
         judged, of_classifier = classifier.forward_pass(real)
         scores = [score, score_of_drawn, score_of_drawn, judged, classifier.forward_pass(drawn)[0]]

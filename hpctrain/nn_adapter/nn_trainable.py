@@ -66,7 +66,7 @@ class NnTrainable:
         self._shares_buffers = plan.execution_mode.together and not plan.weight_sync.has_replicas
         self._sends_buffers = self._shares_buffers and bool(self._buffers.named)
         for array in self._buffers.named.values():
-            array[...] = self._group.broadcast(array.flatten()).reshape(array.shape)
+            array[...] = self._group.broadcast(array.reshape(-1).copy()).reshape(array.shape)
         self._buffers.note_agreement()
         self._named = model.named_parameters()
         self._parameters = [parameter for _, parameter in self._named]
