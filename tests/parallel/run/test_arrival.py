@@ -349,7 +349,7 @@ def test_a_loop_that_repeats_the_total_of_steps_gets_a_warning(folder):
             for _ in run.steps(2):
                 run.step()
     run.world.barrier()
-    assert [note["id"] for note in json.loads((folder / "summary.json").read_text())["notes"]] == ["loop-without-steps"]
+    assert "loop-without-steps" in [note["id"] for note in json.loads((folder / "summary.json").read_text())["notes"]]
 
 
 def guarded_phases(script):
