@@ -77,8 +77,8 @@ class Dropout(Module):
         self._epoch, self._ids = epoch, ids if package_of(ids) == "cupy" else np.asarray(ids)
         self.num_calls = 0
 
-    def swap_pass(self, earlier: PassKeys | None = None) -> PassKeys:
-        """Internal: return what decides the next mask. With an `earlier` result, that mask is drawn again."""
+    def _swap_pass(self, earlier: PassKeys | None = None) -> PassKeys:
+        """For `OwnPasses`: return what decides the next mask. With an `earlier` result, that mask is drawn again."""
         present = self._epoch, self._ids, self.num_calls
         self._epoch, self._ids, self.num_calls = earlier or present
         return present

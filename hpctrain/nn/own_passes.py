@@ -72,7 +72,7 @@ class OwnPasses:
         forward = layer._forward
         if self.first_training and layer.training:
             forward, self.first_training = partial(self.first_training, layer, forward), None
-        dropouts = [(inner, inner.swap_pass()) for inner in layer.modules() if hasattr(inner, "swap_pass")]
+        dropouts = [(inner, inner._swap_pass()) for inner in layer.modules() if hasattr(inner, "_swap_pass")]
         result, attributes = self._assignments.call(layer, forward, x)
         output, saved = self._pair(layer, result, "_forward", "output, saved")
         self._num_forward += 1
@@ -157,12 +157,12 @@ class OwnPasses:
 
     def _call_backward(self, layer: Any, method: str, state: _AfterForward, gradient: Any) -> tuple[Any, Any]:
         """The method may repeat its forward pass to save memory, which must then draw the same masks."""
-        present = [(dropout, dropout.swap_pass(keys)) for dropout, keys in state.dropouts]
+        present = [(dropout, dropout._swap_pass(keys)) for dropout, keys in state.dropouts]
         try:
             return self._call(layer, method, state.attributes, gradient, state.saved)
         finally:
             for dropout, keys in reversed(present):
-                dropout.swap_pass(keys)
+                dropout._swap_pass(keys)
 
     def _call(self, layer: Any, method: str, earlier: Mapping[Place, int], *arguments: Any) -> tuple[Any, Any]:
         """See `Assignments.call`. `earlier`: what this pass has assigned. The method may put that back itself."""
