@@ -35,7 +35,7 @@ def test_a_loop_clips_and_steps_as_one_process(group, mesh):
     alone, model = network(np, "float64", 0, 1), network(np, "float64", 0, 1)
     ours, own = optim.Adam(alone.named_parameters(), lr=0.1), PlainAdam(model.named_parameters(), lr=0.1)
     options = {"pipeline": 2 - group.size % 2} if mesh == "pipeline" else {"shard": "gradients"}
-    hpctrain.distribute(model, own, clip_norm=0.5, read_gradients=False, **options)
+    hpctrain.distribute(model, own, clip_norm=0.5, read_gradients=False, group=group, **options)
     number, count = hpctrain.replica(model)
     for _ in range(3):
         ours.zero_grad()
@@ -59,7 +59,7 @@ def test_a_loop_clips_and_steps_as_one_process(group, mesh):
 def test_a_loop_refuses_norms_on_all_ranks(group):
     model = network(np, "float64", 0, 1)
     with pytest.raises(hpctrain.ModelError, match="the optimizer Lars gives another result"):
-        hpctrain.distribute(model, Lars(model.named_parameters(), lr=0.1), pipeline=2 - group.size % 2)
+        hpctrain.distribute(model, Lars(model.named_parameters(), lr=0.1), group=group, pipeline=2 - group.size % 2)
 
 
 @pytest.mark.parametrize(
