@@ -321,8 +321,9 @@ class LoopArrival:
         self._check_lost_fold()
         if self._is_rewound and not self._has_begun_loop:
             raise SettingsError(
-                "the script has ended before the loop of its checkpoint, so its model had the first weights: let it "
-                "enter its loops, which Run skips if they are finished, or use `hpctrain checkpoint export`"
+                "the script was stopped inside one of several loops, and has now ended without entering any. Until the "
+                "loops begin, its model has the first weights, and not the trained ones. To evaluate the checkpoint, "
+                "give the script an argument for that, such as --evaluate, or use `hpctrain checkpoint export`"
             )
         if self._is_rewound:  # a snapshot may still be saved as a checkpoint
             self._load(may_differ=True)

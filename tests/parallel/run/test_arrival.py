@@ -3,6 +3,7 @@
 import json
 import shutil
 import signal
+import sys
 from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
@@ -365,6 +366,26 @@ def test_a_script_that_enters_no_loop_has_the_weights_of_its_checkpoint(folder):
     expected = guarded_phases(Script(Plain(), "steps"))
     for _ in range(2):
         torch.testing.assert_close(until_complete(folder, guarded_phases, "steps")[0], expected, rtol=0, atol=1e-12)
+
+
+def test_an_unchanged_script_that_leaves_out_its_unfinished_folds_is_refused_and_loses_nothing(folder, monkeypatch):
+    def only_evaluate():
+        with hpctrain.Run("test", *QUIET, dir=folder) as run:
+            script = Script(run, "steps")
+            script.begin()
+            return script.model.weight.detach().clone()
+
+    with suppress(SystemExit), hpctrain.Run("test", *QUIET, dir=folder) as run:
+        stopped = Script(run, "steps")
+        folds_from_a_copy(stopped)
+    with pytest.raises(hpctrain.SettingsError, match="give the script an argument"):
+        only_evaluate()
+    with monkeypatch.context() as patch:
+        patch.setattr("sys.argv", [*sys.argv, "--evaluate"])
+        torch.testing.assert_close(only_evaluate(), stopped.model.weight.detach(), rtol=0, atol=0)
+
+    expected = folds_from_a_copy(Script(Plain(), "steps"))
+    torch.testing.assert_close(until_complete(folder, folds_from_a_copy, "steps")[0], expected, rtol=0, atol=1e-12)
 
 
 def test_the_checkpoints_of_a_single_loop_hold_its_weights_once(folder):
