@@ -106,6 +106,11 @@ class Job(Section):
         return self.has_own_model and self.model.engine == "torch"
 
     @property
+    def has_own_nn_model(self) -> bool:
+        """Whether a factory of the user makes a model of `hpctrain.nn`."""
+        return bool(self.model.factory) and not self.has_own_module
+
+    @property
     def reconstructs(self) -> bool:
         """Whether the model predicts its own inputs."""
         is_autoencoder = self.model.kind == "autoencoder" and not self.model.factory

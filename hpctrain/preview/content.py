@@ -128,7 +128,7 @@ def _array_in_words(array: Any) -> str:
 
 def _takes_ids(job: Job, sample_shape: tuple[int, ...], num_outputs: int) -> bool:
     """A login node has no GPU, so a model for CuPy is created with NumPy, as `load_model` does it."""
-    if not job.model.factory or job.model.engine == "torch":
+    if not job.has_own_nn_model:
         return False
     from hpctrain.train.build_model import model_takes_ids
 

@@ -43,6 +43,12 @@ def holds_ranges(job: Job) -> bool:
     return job.data.order == "chunks" or job.data.partition == "range"
 
 
+def may_get_one_sample(job: Job, num_replicas: int, num_samples: int) -> bool:
+    """Whether the last batch of an epoch gives a replica fewer than two samples."""
+    batch_size = job.training.batch_per_rank * num_replicas or job.training.batch_size
+    return 0 < num_samples % batch_size < 2 * num_replicas and not job.data.drop_last
+
+
 def choose_batch_norm(
     job: Job, num_replicas: int, obstacle_of_model: str, *, is_frozen: bool, has_single: bool
 ) -> BatchNormChoice:
@@ -89,8 +95,7 @@ def set_nn_batch_norm(model: Module, job: Job, num_replicas: int, num_samples: i
     layers = [layer for layer in model.modules() if isinstance(layer, BatchNorm)]
     if not layers:
         return BatchNormChoice()
-    batch_size = job.training.batch_per_rank * num_replicas or job.training.batch_size
-    has_single = 0 < num_samples % batch_size < 2 * num_replicas and not job.data.drop_last
+    has_single = may_get_one_sample(job, num_replicas, num_samples)
     obstacle = "" if _step_together(job) else f"parallel.strategy is {job.parallel.strategy}"
     choice = choose_batch_norm(job, num_replicas, obstacle, is_frozen=False, has_single=has_single)
     if choice.refusal:

@@ -83,8 +83,7 @@ def call_factory(job: Job, sample_shape: tuple[int, ...], num_outputs: int) -> M
 
 def model_takes_ids(job: Job, sample_shape: tuple[int, ...], num_outputs: int) -> bool:
     """Whether the job has a user's model of `hpctrain.nn` that takes ids. Calls its factory."""
-    is_own = job.model.factory and job.model.engine != "torch"
-    return bool(is_own and takes_ids(call_factory(job, sample_shape, num_outputs)))
+    return job.has_own_nn_model and takes_ids(call_factory(job, sample_shape, num_outputs))
 
 
 class BuiltInWorkload:

@@ -95,7 +95,7 @@ class BuiltInTask:
         """From the section `data`."""
         source = JobData.of(job, self._saved, is_resumed=self._run.checkpoint is not None)
         source = replace(source, has_gpu=cache(partial(self._has_gpu, job)))
-        if job.model.factory and not job.has_own_module:
+        if job.has_own_nn_model:
             source = replace(source, takes_ids=partial(self._takes_ids, job))
         open_source = partial(source.open, self._run.world, mesh, self._staged, self._retries)
         try:

@@ -8,7 +8,7 @@ from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Job
 from hpctrain.run.run import Run
 from hpctrain.torch_support.torch_layer_kinds import BatchNormBase
-from hpctrain.train.batch_norm import BatchNormChoice, choose_batch_norm
+from hpctrain.train.batch_norm import BatchNormChoice, choose_batch_norm, may_get_one_sample
 from hpctrain.train.task import Callback
 
 
@@ -32,8 +32,7 @@ def batch_norm_of(
         for name, layer in learning.items()
         if not _has_forward_of_torch(layer)
     )
-    batch_size = job.training.batch_per_rank * num_replicas or job.training.batch_size
-    is_last_short = 0 < num_samples % batch_size < 2 * num_replicas and not job.data.drop_last
+    is_last_short = may_get_one_sample(job, num_replicas, num_samples)
     has_single = is_last_short and any(isinstance(layer, nn.BatchNorm1d) for layer in learning.values())
     choice = choose_batch_norm(job, num_replicas, next(obstacles, ""), is_frozen=not learning, has_single=has_single)
     if choice.refusal and not may_thaw:
