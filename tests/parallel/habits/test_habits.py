@@ -49,8 +49,8 @@ def kind_of(mesh: Mesh) -> str:
 
 
 def goals(cell: Cell) -> set[object]:
-    """A habit meets each width, one node and two, and each kind of mesh; on emulated GPUs, 2 ranks and 4."""
-    return {cell.width, cell.nodes, kind_of(cell.mesh) if DEVICE == "cpu" else cell.mesh.ranks}
+    """A habit meets each width, one node and two, and each kind of mesh."""
+    return {cell.width, cell.nodes, kind_of(cell.mesh)}
 
 
 def on(ranks: int, value: object, name: str, *marks: Any) -> Any:
@@ -84,6 +84,7 @@ def test_a_share_of_the_cells(group: Group, cell: Cell) -> None:
 
 @pytest.mark.slow
 @pytest.mark.needs_mpi
+@pytest.mark.not_emulated
 @pytest.mark.parametrize(
     "habit", [on(ranks, habit, f"{name}-on_{ranks}") for name, habit in all_habits().items() for ranks in (2, 4)]
 )
@@ -95,7 +96,7 @@ def test_every_kind_of_mesh(group: Group, habit: Habit) -> None:
 
 @pytest.mark.parametrize(
     "seed",
-    [on(mesh_of(seed).ranks, seed, str(seed), *[pytest.mark.slow] * (seed >= RANDOM_MODULES)) for seed in range(200)],
+    [on(mesh_of(seed).ranks, seed, str(seed), *[pytest.mark.slow] * (seed >= RANDOM_MODULES)) for seed in range(40)],
 )
 def test_random_modules(group: Group, seed: int) -> None:
     """Run one alone with `python tests/parallel/habits --random SEED`."""

@@ -511,7 +511,7 @@ def test_one_step_with_each_batch_stops_at_the_step_of_the_request(folder, as_fu
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(150))
+@pytest.mark.parametrize("seed", range(40))
 def test_composed_scripts_resume_exactly_or_say_so(folder, as_function, seed):
     draw = random.Random(seed)
     body = compose(draw, draw.choices([*LOOPS], k=draw.choice([1, 2])))

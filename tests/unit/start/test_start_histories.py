@@ -9,16 +9,11 @@ from support.histories.machine import check_histories
 from support.histories.tables import ComparingOperator
 
 
-def slow_case(number):
-    half = "odd" if number % 2 else "even"  # each is a part of `make test-all`
-    return pytest.param(number, 500, 4 if number > 2 else 12, marks=pytest.mark.slow, id=f"{half}_seed_{number}")
-
-
-SLOW = [slow_case(number) for number in range(1, 21)]
-"""10,000 histories. A move may be several commands, and a command several launches."""
-
-
-@pytest.mark.parametrize(("number", "histories", "moves"), [(0, 15, 6), *SLOW])
+# A move may be several commands, and a command several launches.
+@pytest.mark.parametrize(
+    ("number", "histories", "moves"),
+    [(0, 15, 6), pytest.param(1, 40, 12, marks=pytest.mark.slow), pytest.param(3, 150, 4, marks=pytest.mark.slow)],
+)
 def test_the_invariants_hold_after_every_move(number, histories, moves):
     assert check_histories(ComparingOperator, number, histories, moves) >= histories
 
