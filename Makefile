@@ -44,6 +44,7 @@ CORE_READY := .venv/.ready-mpi,torch,test-core
 TEST_READY := .venv/.ready-mpi,torch,report,data,live,pretrained,test
 CHECK_READY := $(TEST_READY),check
 ALL_READY := $(TEST_READY),test-slow .venv/cupy-wheel/.ready .venv-mpich/.ready
+OLDER_READY := .venv-older-torch/.ready
 # Intel MPI exists only for x86-64, and only slow tests need it.
 INTEL_READY := $(if $(filter x86_64,$(shell uname -m)),.venv-impi/.ready)
 PACKAGE := setup.py MANIFEST.in pyproject.toml constraints.txt
@@ -72,13 +73,13 @@ test: $(CORE_READY)  ## the core, after a small installation: five to eight minu
 test-stories: $(ALL_READY)  ## after make test: the checks of the manual, a story of each feature, and the runs of all releases
 	$(IN_VENV) python -m scripts.tiers stories
 
-test-features: $(ALL_READY)  ## all quick tests and stories; or all tests of one: FEATURE=pipeline
+test-features: $(ALL_READY) $(OLDER_READY)  ## all quick tests and stories; or all tests of one: FEATURE=pipeline
 	$(IN_VENV) python -m scripts.tiers features $(FEATURE)
 
-test-older-torch: .venv-older-torch/.ready  ## replicas, shards and stages on emulated GPUs; needs Python 3.11
+test-older-torch: $(OLDER_READY)  ## replicas, shards and stages on emulated GPUs; needs Python 3.11
 	$(call IN,$(<D)) python -m scripts.tiers older-torch
 
-test-all: $(ALL_READY) $(INTEL_READY)  ## the parts that have not passed on these files yet, in some hours; or one part: PART=slurm
+test-all: $(ALL_READY) $(OLDER_READY) $(INTEL_READY)  ## all tests, in two hours; parts that have passed are left out; or one part: PART=mpi
 	$(IN_VENV) python -m scripts.tiers all $(PART)
 
 test-all: export HPCTRAIN_INTEL_VENV := $(CURDIR)/.venv-impi
@@ -108,7 +109,7 @@ test-oldest test-newest: test-%: .venv-%/.ready
 	$(call IN,$(<D)) OMP_NUM_THREADS=1 python -m pytest --hypothesis-profile few -m "not slow" @tests/versions/unit.txt
 	$(call IN,$(<D)) OMP_NUM_THREADS=1 mpirun -n 2 python -m pytest --ranks 2 --with-mpi -k "not cupy" @tests/versions/parallel.txt
 
-test-system-mpi: .venv-system-mpi/.ready .venv-system-mpi/cupy-wheel/.ready .venv-mpich/.ready  ## make test-features with the Open MPI of this machine
+test-system-mpi: .venv-system-mpi/.ready .venv-system-mpi/cupy-wheel/.ready .venv-mpich/.ready $(OLDER_READY)  ## make test-features with the Open MPI of this machine
 	$(call IN,$(<D)) python -m scripts.tiers features $(FEATURE)
 
 test-new-slurm: $(ALL_READY)  ## the Slurm tests on Debian 13's Slurm 24.11: ARGS="-k srun"; needs root and debootstrap

@@ -46,7 +46,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("torchscript") and not has_torchscript():
-        pytest.skip("its library needs TorchScript, which this torch lacks; use make test-all PYTHON=python3.11")
+        pytest.skip("its library needs TorchScript, which this torch lacks; use make test-all PART=older-torch")
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
@@ -75,6 +75,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """With `quick_cases(n)`, all cases of a test are slow but n: the last, and others that their names choose."""
     by_test = defaultdict(list)
     for item in items:
+        if item.get_closest_marker("torchscript") or "emulated_gpus" in item.fixturenames:
+            item.add_marker("older_torch")
         if item.get_closest_marker("quick_cases") and not item.get_closest_marker("slow"):
             by_test[item.nodeid.partition("[")[0]].append(item)
     for *others, last in by_test.values():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import runpy
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -11,11 +10,12 @@ from collections.abc import Sequence
 from scripts.tiers.features import CORE, FEATURES, TESTS
 from scripts.tiers.parts import (
     EMULATOR,
+    OLDER_TORCH,
+    all_parts,
     core_parts,
     feature_parts,
     older_torch_parts,
     parts_of,
-    slow_parts,
     story_parts,
 )
 from scripts.tiers.record import Record
@@ -30,11 +30,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if asked.tier in ("core", "stories"):
         return run_parts(core_parts() if asked.tier == "core" else story_parts(), has_emulator=False)
 
-    has_emulator = _torch_is_for_cpus()
-    parts = feature_parts(has_emulator)
+    parts = feature_parts()
     record = None
     if asked.tier == "all":
-        parts = core_parts() | parts | slow_parts(has_emulator)
+        parts = all_parts()
         if unknown := set(asked.names) - set(parts):
             parser.error(f"there is no part {min(unknown)}. The parts: {', '.join(parts)}")
         parts = {name: parts[name] for name in asked.names or parts}
@@ -47,20 +46,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
             parser.error(f"there is no feature {min(unknown)}. The features: {', '.join(sorted(features))}")
         parts = {}
         for name in asked.names:
-            for kind, commands in parts_of(features[name], has_emulator).items():
+            for kind, commands in parts_of(features[name]).items():
                 parts[f"{name}-{kind}"] = commands
 
-    # Ahead of the tests, in whose time limits it would otherwise be compiled.
-    if has_emulator:
-        subprocess.run([sys.executable, EMULATOR / "build.py"], check=True)
-    return run_parts(parts, has_emulator, record, resume=not asked.names)
+    return run_parts(parts, _build_emulator(), record, resume=not asked.names)
 
 
-def _torch_is_for_cpus() -> bool:
-    try:
-        runpy.run_path(str(EMULATOR / "build.py"))["torch_folder"]()
-    except ImportError:
+def _build_emulator() -> bool:
+    """Compile it ahead of the tests, in whose time limits that would otherwise fall. Returns whether it can be used."""
+    if any(OLDER_TORCH.glob("lib/*/site-packages/torch/lib/libtorch_cuda.so")):
         return False
+    subprocess.run([OLDER_TORCH / "bin" / "python", EMULATOR / "build.py"], check=True)
     return True
 
 

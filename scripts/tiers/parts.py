@@ -16,7 +16,7 @@ class Command:
 
     Attributes:
         line: for the shell, in the root of the repository.
-        needs_emulator: whether it is left out with a build of torch for GPUs, whose device the emulator cannot replace.
+        needs_emulator: whether it is left out if the older torch is a build for GPUs, which the emulator cannot use.
         most_launches: it fails if its tests start Python or a launcher more often. Each command of CI has this budget,
             because a launch with torch takes longer than a hundred other tests.
         may_be_empty: whether it passes without any test.
@@ -33,6 +33,7 @@ Parts = dict[str, list[Command]]
 EMULATOR = TESTS / "without_gpu" / "cuda_emulator"
 CUPY_ON_HOST = TESTS / "without_gpu" / "cupy_on_host" / "autoload"
 ONE_THREAD = "env OMP_NUM_THREADS=1"
+OLDER_TORCH = TESTS.parent / ".venv-older-torch"
 SLOWEST = "--durations 10"
 WORLDS = f"-m pytest --ranks 4 --all-worlds {SLOWEST}"
 
@@ -46,27 +47,21 @@ OVER_GLOO = f"{ONE_THREAD} PYTHONPATH=tests/without_mpi mpirun"
 # No permission fails for root. In a namespace it is an ordinary user who owns root's files.
 WITHOUT_ROOT = "unshare --map-user=1000 --map-group=1000 " if os.geteuid() == 0 else ""
 REAL_CUPY = f"{ONE_THREAD} PYTHONPATH={shlex.quote(str(CUPY_ON_HOST))} python -m pytest --no-skips"
+# `import cupy` finds the stand-in, and torch has emulated GPUs.
+STAND_INS = f"{ONE_THREAD} PYTHONPATH=" + shlex.quote(f"{EMULATOR.parent}:{EMULATOR / 'autoload'}")
 OF_REAL_CUPY = [f"gpu/test_gpu_cupy_{name}.py" for name in ("kernels", "engine", "loop", "own_layers", "ranks")]
 
 SELECTION = "-p scripts.tiers.selection"
 QUICK = "-m 'not gpu and not slow'"
 IN_CORE = "-m 'not gpu and not slow and not outside_core' --no-skips"
 ON_GPUS = ("parallel/device", "parallel/habits/test_habits.py")
-HISTORIES = "tests/unit/start/test_start_histories.py"
 
-# The slow system tests, by their paths below tests/system/. The part "system" has all others.
-SLOW_LAUNCHES = {
-    "jobs": "train/test_model_jobs.py train/test_tuning_jobs.py",
-    "faults": "resilience/test_faults_around_saves.py",
+# The system tests, by their paths below tests/system/. The part "system" has all others.
+SYSTEM_PARTS = {
     "resilience": "checkpoint data resilience security",
-    "mpis": "launch/test_mpis.py slurm/test_intel_mpi.py",
-    "launch": "launch",
-    "slurm": "slurm",
-    "nfs": "nfs",
-    "adopt": "adopt",
-    "manual": "commands compat examples package",
-    "limits": "parallel/test_model_larger_than_a_rank.py train/test_limits.py train/test_memory.py",
-    "benchmarks": "test_benchmarks.py",
+    "clusters": "launch nfs slurm",
+    "adopt": "adopt checks compat",
+    "manual": "commands examples package",
 }
 
 
@@ -97,73 +92,64 @@ def older_torch_parts() -> Parts:
     story = f"{SYSTEM} -n 0 --no-skips {_system_paths(FEATURES['gpu'].stories[:1])}"
     return {
         "older-emulated": [replace(_emulated(f"{files} --share=quick"), most_launches=3)],
-        "older-story": [Command(story, most_launches=2)],
+        "older-story": [replace(_with_older_torch(story), most_launches=2)],
     }
 
 
-def feature_parts(has_emulator: bool) -> Parts:
+def feature_parts() -> Parts:
     """`make test-features`."""
     return {
         "quick-unit": [
             Command(f"{UNIT} {QUICK} --hypothesis-profile few tests/unit"),
-            Command(f"{_stand_ins(has_emulator)} python -m pytest -rfEs -m 'gpu and not slow' tests/gpu"),
+            _with_older_torch(f"{STAND_INS} python -m pytest -rfEs -m 'gpu and not slow' tests/gpu"),
             Command(f"{REAL_CUPY} -m 'gpu and not slow' -n 2 --dist loadfile {_paths(OF_REAL_CUPY)}"),
         ],
-        "quick-parallel": [
-            *_on_both_launchers("tests/parallel --share=quick"),
-            Command(f"{OVER_GLOO} -n 2 python -m pytest --ranks 2 --share=quick tests/parallel/collectives"),
-        ],
+        "quick-parallel": _on_both_launchers("tests/parallel --share=quick"),
         "quick-emulated": [_emulated(f"{_paths(ON_GPUS)} --share=quick")],
         # In one launch, so that tests which wait for Slurm do so while the others compute.
         "quick-system": [Command(f"{SYSTEM} {SELECTION} --quick-and-stories tests/system")],
     }
 
 
-def slow_parts(has_emulator: bool) -> Parts:
-    """What `make test-all` adds. Each part should stay below 30 minutes on 2 cores."""
-    further = "tests/parallel --share=further --ignore tests/parallel/habits"
-    on_gpus = _paths(ON_GPUS)
-    compositions = "tests/parallel/distribute/test_compositions.py"
-    blocking = "CUDA_EMULATOR_BLOCKING=1"
+def all_parts() -> Parts:
+    """`make test-all`: each test once, and not once for each tier that has it."""
     parts = {
-        "unit": [
-            Command(f"{WITHOUT_ROOT}{UNIT} tests/unit --ignore {HISTORIES}"),
-            Command(f"{WITHOUT_ROOT}{SYSTEM} {QUICK} {_system_paths(['checkpoint', 'resilience/test_failures.py'])}"),
+        "unit": [Command(f"{WITHOUT_ROOT}{UNIT} -m 'not older_torch' tests/unit")],
+        "mpi": [Command(f"{WITH_MPI} tests/parallel --share=both")],
+        "without-mpi": [
+            Command(f"{WITHOUT_MPI} tests/parallel --share=both"),
+            Command(f"{OVER_GLOO} -n 4 python {WORLDS} tests/parallel --share=quick"),
         ],
-        "histories": [Command(f"{UNIT} -m slow {HISTORIES} -k 'not even_seed'")],
-        "more-histories": [Command(f"{UNIT} -m slow {HISTORIES} -k even_seed")],
-        "worlds": _on_both_launchers(f"{further} -m 'not slow'"),
-        "gloo": [Command(f"{OVER_GLOO} -n 4 python {WORLDS} tests/parallel --share=both -m 'not slow'")],
-        "slow-cases": [Command(f"{WITH_MPI} {further} -m slow")],
-        "habits": [Command(f"{WITH_MPI} tests/parallel/habits --share=further")],
+        "cupy": [Command(f"{REAL_CUPY} -m gpu -n 2 --dist loadfile {_paths(OF_REAL_CUPY)}")],
         "emulated": [
-            Command(f"{_stand_ins(has_emulator)} python -m pytest -rfEs -m 'gpu and slow' tests/gpu"),
-            Command(f"{REAL_CUPY} -m gpu {_paths(OF_REAL_CUPY)}"),
-            _emulated(f"{on_gpus} {compositions} --share=further -k 'not every_kind_of_mesh'"),
+            _emulated(f"{_paths(ON_GPUS)} --share=both"),
+            _emulated("tests/parallel/device --share=quick", "CUDA_EMULATOR_BLOCKING=1"),
+            _with_older_torch(f"{STAND_INS} python -m pytest -rfEs {SLOWEST} -m gpu tests/gpu"),
         ],
-        "emulated-blocking": [
-            _emulated(f"{on_gpus} --share=quick", blocking),
-            _emulated("tests/parallel/device --share=further", blocking),
+        "older-torch": [
+            _with_older_torch(f"{SYSTEM} -m older_torch tests/unit/train tests/system"),
+            _with_older_torch(f"{WITH_MPI} -m older_torch tests/parallel/architectures --share=both"),
         ],
-        "emulated-habits": [_emulated(f"{on_gpus} --share=further -k every_kind_of_mesh")],
     }
 
     # Each path belongs to the first part that names it.
     ignored = ""
-    for name, paths in {**SLOW_LAUNCHES, "system": "."}.items():
-        parts[name] = [Command(f"{SYSTEM} -m slow {_system_paths(paths.split())}{ignored}")]
+    for name, paths in {**SYSTEM_PARTS, "system": "."}.items():
+        parts[name] = [Command(f"{SYSTEM} -m 'not older_torch' {_system_paths(paths.split())}{ignored}")]
         ignored += "".join(f" --ignore=tests/system/{path}" for path in paths.split())
     return parts
 
 
-def parts_of(feature: Feature, has_emulator: bool) -> Parts:
+def parts_of(feature: Feature) -> Parts:
     """`make test-features FEATURE=...`: all tests of its files that any tier runs, and its stories."""
     files = files_of(feature)
     parts = {}
     if unit := _below("unit", files):
         parts["unit"] = [Command(f"{UNIT} {unit}")]
     if gpu := _below("gpu", files):
-        parts["stand-ins"] = [Command(f"{_stand_ins(has_emulator)} python -m pytest -m gpu {gpu}", may_be_empty=True)]
+        parts["stand-ins"] = [
+            replace(_with_older_torch(f"{STAND_INS} python -m pytest -m gpu {gpu}"), may_be_empty=True)
+        ]
     if real := _paths(file for file in OF_REAL_CUPY if file in files):
         parts["real-cupy"] = [Command(f"{REAL_CUPY} -m gpu {real}")]
     if parallel := _below("parallel", files):
@@ -182,15 +168,14 @@ def _on_both_launchers(arguments: str) -> list[Command]:
 
 
 def _emulated(arguments: str, variables: str = "") -> Command:
-    return Command(f"{_stand_ins(True)} {variables} {WITH_MPI} -p cuda_emulator {arguments}", needs_emulator=True)
+    return _with_older_torch(f"{STAND_INS} {variables} {WITH_MPI} -p cuda_emulator {arguments}")
 
 
-def _stand_ins(has_emulator: bool) -> str:
-    """Starts a command in which `import cupy` finds the stand-in, and torch has emulated GPUs."""
-    folders = str(EMULATOR.parent)
-    if has_emulator:
-        folders += f":{EMULATOR / 'autoload'}"
-    return f"{ONE_THREAD} PYTHONPATH={shlex.quote(folders)}"
+def _with_older_torch(line: str) -> Command:
+    """The emulator and some libraries do not work with the latest torch: see "Versions" in CONTRIBUTING.md."""
+    folder = shlex.quote(str(OLDER_TORCH))
+    variables = f'PATH={folder}/bin:"$PATH" LD_LIBRARY_PATH={folder}/lib:{folder}/lib/openmpi'
+    return Command(f"env {variables} {line}", needs_emulator=True)
 
 
 def _below(folder: str, files: Iterable[str]) -> str:

@@ -40,7 +40,7 @@ def run_parts(parts: Parts, has_emulator: bool, record: Record | None = None, re
         is_whole = True
         for command in commands:
             if command.needs_emulator and not has_emulator:
-                summary.append(f"{name:<18} NOT RUN: it needs a CPU build of torch; see make test-older-torch")
+                summary.append(f"{name:<18} NOT RUN: it needs a CPU build of torch; see the top of the Makefile")
                 is_whole = False
                 continue
             print(f"\n[{name}] {textwrap.shorten(command.line, 300)}", flush=True)

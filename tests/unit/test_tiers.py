@@ -15,11 +15,11 @@ from scripts.tiers.features import FEATURES, TESTS, all_files
 from scripts.tiers.parts import (
     Command,
     Parts,
+    all_parts,
     core_parts,
     feature_parts,
     older_torch_parts,
     parts_of,
-    slow_parts,
     story_parts,
 )
 from scripts.tiers.record import Record, tree_of
@@ -126,7 +126,7 @@ def test_a_part_is_recorded_only_if_all_its_commands_ran_and_passed(root: Path) 
     assert [name for name in parts if Record(root).has_passed(name)] == ["may be empty"]
 
 
-@pytest.mark.parametrize(("tier", "listed"), [("features", "pipeline"), ("all", "slow-cases")])
+@pytest.mark.parametrize(("tier", "listed"), [("features", "pipeline"), ("all", "without-mpi")])
 def test_an_unknown_name_lists_the_names(tier: str, listed: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="2"):
         main([tier, "pipline"])
@@ -134,23 +134,23 @@ def test_an_unknown_name_lists_the_names(tier: str, listed: str, capsys: pytest.
 
 
 def test_the_parts_name_paths_that_exist() -> None:
-    tiers = [core_parts(), story_parts(), feature_parts(True), older_torch_parts(), slow_parts(True)]
-    tiers += [parts_of(each, True) for each in FEATURES.values()]
+    tiers = [core_parts(), story_parts(), feature_parts(), older_torch_parts(), all_parts()]
+    tiers += [parts_of(each) for each in FEATURES.values()]
     words = {word for parts in tiers for part in parts.values() for one in part for word in shlex.split(one.line)}
     paths = {word.partition("::")[0] for word in words if word.startswith("tests/")}
     assert len(paths) > 100
     assert [path for path in paths if not (TESTS.parent / path).exists()] == []
 
 
-def test_the_slow_tests_of_each_system_file_are_in_one_part() -> None:
+def test_each_system_file_is_in_one_part() -> None:
     def holds(words: list[str], prefix: str, file: Path) -> bool:
         return any(
             file.is_relative_to(word.removeprefix(prefix)) for word in words if word.startswith(f"{prefix}tests")
         )
 
-    lines = [shlex.split(command.line) for part in slow_parts(True).values() for command in part]
+    lines = [shlex.split(command.line) for part in all_parts().values() for command in part]
     for file in (Path("tests", name) for name in all_files() if name.startswith("system/")):
-        found = [words for words in lines if "slow" in words and holds(words, "", file)]
+        found = [words for words in lines if "not older_torch" in words and holds(words, "", file)]
         assert sum(not holds(words, "--ignore=", file) for words in found) == 1, file
 
 
@@ -173,7 +173,7 @@ def collected(line: str, paths: str) -> set[str]:
 
 
 def test_of_the_slow_system_tests_only_stories_are_selected() -> None:
-    line = feature_parts(True)["quick-system"][0].line
+    line = feature_parts()["quick-system"][0].line
     names = collected(line, "tests/system/adopt/test_plain_scripts.py")
     assert {name.removeprefix("tests/system/") for name in names} >= {*FEATURES["scripts"].stories}
     assert "tests/system/adopt/test_plain_scripts.py::test_a_script_is_a_run[-m loop]" in names
