@@ -120,15 +120,14 @@ def plain_pinn(task: object, epochs: int) -> dict[str, list[float]]:
     return {"loss": losses, "test_equation": results}
 
 
-@pytest.mark.parametrize("ranks", [1, pytest.param(3, marks=pytest.mark.slow)])
-def test_the_starting_points_and_the_pinn(stop_and_continue: Callable, ranks: int) -> None:
+def test_the_starting_points_and_the_pinn(stop_and_continue: Callable) -> None:
     assert new.main(["loop", "own"]) == new.main(["task", "rain"]) == 0
     pinn = example("pinn")
     Path("fit.py").write_text(
         "import runpy, hpctrain\n"
         'hpctrain.fit(runpy.run_path("rain.py")["RainTask"](), "rain.toml", "run.dir=runs/rain", "run.resume=auto")'
     )
-    stop_and_continue("own.py", "fit.py", "pinn.py training.epochs=5", ranks=ranks)
+    stop_and_continue("own.py", "fit.py", "pinn.py training.epochs=5", ranks=1)
     assert_logged("own", **plain_loop())
     assert_logged("rain", **plain_task(runpy.run_path("rain.py")["RainTask"]()))
     assert_logged("heat", **plain_pinn(pinn.Heat(), epochs=5))

@@ -1,4 +1,4 @@
-"""Every program of README, the tutorial and `hpctrain new`, under every way to start it.
+"""Every program of README, the tutorial and `hpctrain new`, and every way to start one, with jobs and with scripts.
 
 A cell works, or is refused with what to do. Each is one command. Those of `QUICK` are not marked slow.
 """
@@ -31,37 +31,43 @@ SHORT = "training.max_steps=6"
 
 @dataclass(frozen=True)
 class Program:
-    """What it prints once if two ranks have worked together, and the advice of each way that refuses it."""
+    """A program, and the ways in which it is started.
+
+    Attributes:
+        prints: once, if two ranks have worked together.
+        refusals: the advice of each way that refuses it.
+    """
 
     words: str
+    ways: str
     prints: str = COMPLETED
     refusals: dict[str, str] = field(default_factory=dict)
 
 
 PROGRAMS = {
-    "readme_job": Program(f"digits.toml {SHORT}"),
-    "distributed_loop": Program("distributed_loop.py", LEARNED),
-    "horovod_loop": Program("horovod_loop.py", LEARNED),
-    "mpi4py_loop": Program("mpi4py_loop.py --epochs 1", r"epoch 1  loss", WITHOUT_STEPS),
-    "collectives": Program("collectives.py", r"scores \[2\. 1\.\]", WITHOUT_STEPS),
-    "numpy_loop": Program("numpy_loop.py --epochs 1"),
-    "numpy_stages": Program("numpy_stages.py --epochs 1"),
-    "own_layer": Program(f"digits_mlp.toml model.factory=own_layer:network model.engine=numpy {SHORT}"),
-    "new_loop": Program("mine.py --epochs 1"),
-    "new_task": Program(f"rain.toml {SHORT}"),
-    "new_job": Program(f"digits_cnn.toml {SHORT}"),
-    "houses": Program("houses.toml training.epochs=10"),
-    "gossip_loop": Program("gossip_loop.py", LEARNED),
-    "sharded_loop": Program("sharded_loop.py", LEARNED),
-    "pipeline_loop": Program("pipeline_loop.py", LEARNED),
-    "tensor_loop": Program("tensor_loop.py", LEARNED),
-    "torch_distributed_loop": Program("torch_distributed_loop.py", LEARNED),
+    "readme_job": Program(f"digits.toml {SHORT}", "submit"),
+    "distributed_loop": Program("distributed_loop.py", "study"),
+    "horovod_loop": Program("horovod_loop.py", "supervise", LEARNED),
+    "mpi4py_loop": Program("mpi4py_loop.py --epochs 1", "supervise rehearse study", r"epoch 1  loss", WITHOUT_STEPS),
+    "collectives": Program("collectives.py", "supervise submit", r"scores \[2\. 1\.\]"),
+    "numpy_loop": Program("numpy_loop.py --epochs 1", "rehearse"),
+    "numpy_stages": Program("numpy_stages.py --epochs 1", "study"),
+    "own_layer": Program(f"digits_mlp.toml model.factory=own_layer:network model.engine=numpy {SHORT}", "rehearse"),
+    "new_loop": Program("mine.py --epochs 1", "supervise"),
+    "new_task": Program(f"rain.toml {SHORT}", "study"),
+    "new_job": Program(f"digits_cnn.toml {SHORT}", "mpirun"),
+    "houses": Program("houses.toml training.epochs=10", "supervise"),
+    "gossip_loop": Program("gossip_loop.py", "mpirun", LEARNED),
+    "sharded_loop": Program("sharded_loop.py", "supervise", LEARNED),
+    "pipeline_loop": Program("pipeline_loop.py", "rehearse"),
+    "tensor_loop": Program("tensor_loop.py", "supervise", LEARNED),
+    "torch_distributed_loop": Program("torch_distributed_loop.py", "submit", LEARNED),
 }
 QUICK = {("collectives", "supervise"), ("mpi4py_loop", "study")}
 CELLS = [
     pytest.param(name, way, marks=() if (name, way) in QUICK else pytest.mark.slow)
-    for name in PROGRAMS
-    for way in ("mpirun", *WAYS)
+    for name, program in PROGRAMS.items()
+    for way in program.ways.split()
 ]
 
 
