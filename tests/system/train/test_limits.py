@@ -125,12 +125,27 @@ NEEDS = {
 """Settings that have an effect only together with others."""
 
 
+WITHOUT_COST = (
+    *("run.log_every", "data.split_seed", "training.clip_norm", "training.evaluate_every", "optimizer.eps"),
+    *("schedule.warmup_steps", "comm.stall_seconds", "comm.verify_every", "checkpoint.every_steps"),
+    *("checkpoint.every_minutes", "checkpoint.snapshot_seconds", "checkpoint.own_save_seconds", "checkpoint.keep"),
+    "checkpoint.backup_keep",
+)
+"""Periods and thresholds, which one launch can have together."""
+
+
 def at_its_limit(name: str) -> str:
     return NEEDS.get(name, f"{name}={{0}}").format(1e308 if LIMITS[name] == inf else LIMITS[name])
 
 
 @slow
-@pytest.mark.parametrize("name", [name for name in LIMITS if name not in ("training.max_steps", "run.local_ranks")])
+def test_periods_and_thresholds_at_their_limits_train(limited: Callable) -> None:
+    done = limited("train", " ".join(map(at_its_limit, WITHOUT_COST)))
+    assert done.returncode == 0, done.stderr
+
+
+@slow
+@pytest.mark.parametrize("name", sorted(LIMITS.keys() - {*WITHOUT_COST, "training.max_steps", "run.local_ranks"}))
 def test_a_setting_at_its_limit_trains_or_is_refused_by_name(limited: Callable, name: str) -> None:
     done = limited("train", at_its_limit(name))
     expected = {0: "", 1: "finite", 2: name.replace("data.context", "context")}  # a huge rate makes the loss infinite

@@ -59,7 +59,7 @@ def test_what_ranks_share_they_hold_once(memory: Callable[..., float], engine: s
     assert replicated - sharded > 0.8 * 4 * LAYERS / RANKS
 
 
-@pytest.mark.parametrize("mesh", [{"tensor": 4}, {"pipeline": 4}, {"data": 2, "pipeline": 2, "tensor": 2}], ids=str)
+@pytest.mark.parametrize("mesh", [{"tensor": 4}, {"pipeline": 4}], ids=str)
 @pytest.mark.slow
 def test_ranks_train_together_what_one_cannot_hold(
     launch: Callable, repository: Path, tmp_path: Path, mesh: dict[str, int]

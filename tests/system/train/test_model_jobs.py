@@ -1,4 +1,7 @@
-"""The jobs of the repository reach what they say."""
+"""The jobs of the repository reach what they say.
+
+test_train.py and package/test_readme.py train the main job, digits_cnn. pipeline_gpt is stdlib_gpt in stages.
+"""
 
 from __future__ import annotations
 
@@ -14,26 +17,23 @@ from hpctrain.base.notes import warning_ids
 REACHED = {
     "burgers_unet": {"test_loss": 0.0026},
     "digits_autoencoder": {"test_reconstruction_error": 0.30},
-    "digits_cnn": {"test_accuracy": 0.97},
     "digits_denoising": {"test_reconstruction_error": 0.30},
     "digits_gan": {"test_accuracy": 0.85},
     "digits_mlp": {"test_accuracy": 0.97},
     "digits_ring": {"test_accuracy": 0.97},
     "digits_rnn": {"test_accuracy": 0.94},
     "functions_tree": {"test_accuracy": 0.99},
-    "pipeline_gpt": {"test_loss": 2.3},  # one process: 2.230 on the files of Python 3.11.7, 2.266 on Debian's 3.11.2
     "stdlib_gpt": {"test_loss": 1.75},
     "stdlib_lstm": {"test_loss": 2.05},
     "stdlib_moe": {"test_loss": 2.2, "test_dropped_tokens": 0.05},
 }
-RANKS = {"pipeline_gpt": 4}  # 2 for all others
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("job", REACHED)
 def test_the_job_reaches_what_it_says(launch: Callable, repository: Path, tmp_path: Path, job: str) -> None:
     command = ("python", "-m", "hpctrain.train", f"jobs/{job}.toml", f"run.dir={tmp_path}", "run.curves=false")
-    assert launch(*command, ranks=RANKS.get(job, 2), timeout=1800).returncode == 0
+    assert launch(*command, ranks=2, timeout=1800).returncode == 0
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert not warning_ids(summary), summary["notes"]
     final = summary["final"]

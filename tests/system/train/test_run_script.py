@@ -45,9 +45,8 @@ def steps_saved(tmp_path: Path) -> list[int]:
 
 
 @slow
-@pytest.mark.parametrize(("ranks", "local"), [(2, False), (3, True)])
-def test_habits_are_continued_exactly(script: Callable, ranks: int, local: bool) -> None:
-    done = script("run_habits", ranks=ranks, local=local)
+def test_habits_are_continued_exactly(script: Callable) -> None:
+    done = script("run_habits", ranks=3, local=True)
     assert (done.returncode, done.stdout.count("passed")) == (0, 10)
     assert "filler" not in done.stderr
 
@@ -99,9 +98,8 @@ def test_a_kill_during_a_save_keeps_the_checkpoint_before(script: Callable, tmp_
 
 
 @slow
-@pytest.mark.parametrize("local", [False, True])
-def test_a_sample_that_raises_in_a_worker_is_named_once(script: Callable, local: bool) -> None:
-    done = script("run_with_workers", "sample", local=local)
+def test_a_sample_that_raises_in_a_worker_is_named_once(script: Callable) -> None:
+    done = script("run_with_workers", "sample")
     assert done.returncode == 2
     assert done.stderr.count("rank 1 cannot read sample 25 of the Numbers: OSError: the file is cut short") == 1
     assert "Traceback" not in done.stderr

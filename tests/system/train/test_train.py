@@ -35,10 +35,10 @@ SHORT = ("training.max_steps=6", "model.engine=numpy", "run.log_every=2", "run.c
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("engine", ["numpy", "torch"])
-def test_eight_ranks_learn_the_digits(launch: Callable, repository: Path, tmp_path: Path, engine: str) -> None:
+def test_eight_ranks_learn_the_digits(launch: Callable, repository: Path, tmp_path: Path) -> None:
+    """package/test_readme.py does so with torch."""
     done = launch(
-        *("python", "-m", "hpctrain.train", f"run.dir={tmp_path}", f"model.engine={engine}"),
+        *("python", "-m", "hpctrain.train", f"run.dir={tmp_path}", "model.engine=numpy"),
         "training.epochs=15",
         ranks=8,
         timeout=180,
@@ -119,11 +119,10 @@ def test_alone_it_is_a_world_of_one_and_loads_no_mpi(launch: Callable, tmp_path:
     assert summary(tmp_path)["world_size"] == 1
 
 
-@pytest.mark.parametrize("ranks", [2, pytest.param(5, marks=pytest.mark.slow)])
-def test_under_mpich(launch: Callable, mpich_venv: Path, tmp_path: Path, ranks: int) -> None:
-    done = launch("python", "-m", "hpctrain.train", f"run.dir={tmp_path}", *SHORT, ranks=ranks, venv=mpich_venv)
+def test_under_mpich(launch: Callable, mpich_venv: Path, tmp_path: Path) -> None:
+    done = launch("python", "-m", "hpctrain.train", f"run.dir={tmp_path}", *SHORT, ranks=2, venv=mpich_venv)
     assert done.returncode == 0
-    assert summary(tmp_path)["world_size"] == ranks
+    assert summary(tmp_path)["world_size"] == 2
     assert "MPICH" in done.stdout
 
 

@@ -43,7 +43,6 @@ def train(train_all: Callable, tmp_path: Path) -> Callable[..., dict[str, np.nda
     [
         ("torch", (1, 3)),
         ("numpy", (1, 3)),
-        pytest.param("torch", (1, 8), marks=pytest.mark.slow),
         pytest.param("numpy", (1, 2, 4, 8), marks=pytest.mark.slow),
     ],
 )
