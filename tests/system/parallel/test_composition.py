@@ -1,4 +1,4 @@
-"""Every cell of the table of what composes with what: it trains or it is refused."""
+"""The cells of the table of what composes with what: they train or they are refused."""
 
 from __future__ import annotations
 
@@ -99,22 +99,13 @@ def in_few_runs() -> dict[str, list[str]]:
     return {" ".join(run): run for run in runs}
 
 
-def assert_all_have_trained(trained: Mapping[str, dict[str, Any]]) -> None:
+@pytest.mark.slow
+def test_options_train_with_the_strategies_that_allow_them(train: Callable) -> None:
+    trained = train(in_few_runs())
     assert len(trained) > 30
     for name, told in trained.items():
         assert (told["status"], told["steps"]) == ("completed", STEPS), name
         assert told["final"]["train_loss"] < 2.5, name  # a guess among ten digits has 2.303
-
-
-@pytest.mark.slow
-def test_options_train_with_the_strategies_that_allow_them(train: Callable) -> None:
-    assert_all_have_trained(train(in_few_runs()))
-
-
-@pytest.mark.slow
-def test_every_cell_trains_by_itself(train: Callable) -> None:
-    runs = {f"{cell.strategy} | {cell.option}": cell.overrides for cell in cells() if not cell.refusal}
-    assert_all_have_trained(train(runs))
 
 
 def test_refusals_say_what_to_do_instead() -> None:

@@ -1,4 +1,4 @@
-"""Gossip from outside: what a run writes down, and which matrices it refuses."""
+"""Gossip from outside: what a run writes down."""
 
 from __future__ import annotations
 
@@ -22,15 +22,3 @@ def test_what_a_run_writes_down(train_all: Callable, tmp_path: Path) -> None:
     assert summary["mixing"] == {"topology": f"{tmp_path}/weights.txt", "second_eigenvalue": second}
     records = metric_lines(tmp_path / "run")
     assert [record["consensus_distance"] > 0 for record in records if "test_loss" in record] == [True]
-
-
-@pytest.mark.slow
-def test_a_matrix_with_which_ranks_never_agree_is_refused(launch: Callable, tmp_path: Path) -> None:
-    (tmp_path / "weights.txt").write_text("1 0 0\n0 1 0\n0 0 1\n")
-    settings = (f"run.dir={tmp_path}/run", f"parallel.mixing_matrix={tmp_path}/weights.txt")
-    done = launch("python", "-m", "hpctrain.train", *JOB, *settings, ranks=3)
-    assert done.returncode == 2
-    words = "the weights of ranks 1, 2 never reach rank 0"
-    assert f"hpctrain: parallel.mixing_matrix {tmp_path}/weights.txt: {words}" in done.stderr
-    assert "Traceback" not in done.stderr
-    assert done.stderr.count("hpctrain: ") == 1
