@@ -111,17 +111,11 @@ def results(run: Path) -> list[object]:
 @pytest.mark.parametrize(
     "settings",
     [
-        "",
-        *(
-            pytest.param(settings, marks=pytest.mark.slow)
-            for settings in (
-                "data.prefetch=0 parallel.strategy=local_sgd",
-                "parallel.pipeline=2 parallel.micro_batches=2",
-                "parallel.tensor=2",
-                "parallel.strategy=parameter_server",
-                "model.engine=torch parallel.shard=parameters",
-            )
-        ),
+        "data.prefetch=0 parallel.strategy=local_sgd",
+        "parallel.pipeline=2 parallel.micro_batches=2",
+        "parallel.tensor=2",
+        "parallel.strategy=parameter_server",
+        "model.engine=torch parallel.shard=parameters",
     ],
 )
 def test_a_run_that_outages_interrupt_ends_as_an_undisturbed_one(

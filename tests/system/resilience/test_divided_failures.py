@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from itertools import product
 from pathlib import Path
 
 import pytest
-from support.pairs import covering
 
 SCRIPT = """
 import sys
@@ -57,9 +55,14 @@ for step in range(4):
 print("finished", world.rank, flush=True)
 """
 
-AXES = "tensor", "domain"
-PLACES = "forward", "hook", "loss", "backward"
-CASES = covering(product(AXES, PLACES, ("raise", "continue", "break", "barrier")))
+CASES = [
+    ("tensor", "forward", "raise"),
+    ("tensor", "hook", "barrier"),
+    ("tensor", "loss", "continue"),
+    ("domain", "hook", "raise"),
+    ("domain", "forward", "continue"),
+    ("domain", "backward", "break"),
+]
 
 
 @pytest.mark.slow

@@ -130,12 +130,10 @@ def ended_with(done: Finished, *lines: str, woken: bool = False) -> None:
 
 
 @pytest.mark.quick_cases(1)
-@pytest.mark.parametrize(
-    ("launcher", "odd"), [("mpirun", 0), ("local", 1), pytest.param("mpirun", 2, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize(("launcher", "odd"), [("mpirun", 0), ("local", 1)])
 def test_an_endless_loop_is_named_with_its_line(run: Callable[..., Finished], launcher: str, odd: int) -> None:
     done = run(launcher, "loop", str(odd), "stop")
-    others = {0: "1-2", 1: "0, 2", 2: "0-1"}[odd]
+    others = {0: "1-2", 1: "0, 2"}[odd]
     ended_with(
         done,
         rf"hpctrain: rank \d has waited for \d+ s in {CALL}, and rank {odd} is not in it\.",

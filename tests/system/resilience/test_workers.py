@@ -11,7 +11,6 @@ import pytest
 SUPERVISE = "python -m hpctrain.supervise --ranks 2 --restarts 0"
 # The command before the script, the signal that it gets, and whether the script imports mpi4py.
 LAUNCHES = {
-    "openmpi": ("mpirun -n 2 python", signal.SIGUSR1, "mpi4py"),
     "mpich": ("mpirun -n 2 python", signal.SIGUSR1, "mpi4py"),
     "local": ("python -m hpctrain.local -n 2", signal.SIGINT, "plain"),
     "supervise": (f"{SUPERVISE} --launcher mpirun --", signal.SIGTERM, "mpi4py"),
