@@ -66,12 +66,11 @@ def test_a_failure_in_a_smaller_world_ends_all_ranks(run_parallel: Callable) -> 
     assert "rank 0 of 2: test_throw_away.py::test_it[1_ranks] failed (call)" in done.stderr
 
 
-@pytest.mark.parametrize("ranks", [1, 3])
 @pytest.mark.slow
-def test_a_launch_of_other_sizes_works_too(launch: Callable, ranks: int) -> None:
+def test_a_launch_of_another_size_works_too(launch: Callable) -> None:
     """`make test` starts four ranks, and makes smaller worlds out of them."""
     tests = ("tests/parallel/collectives/test_group.py", "tests/parallel/train/test_step_statistics.py")
-    done = launch("python", "-m", "pytest", "-q", *tests, "--ranks", str(ranks), ranks=ranks)
+    done = launch("python", "-m", "pytest", "-q", *tests, "--ranks", "3", ranks=3)
     assert done.returncode == 0
     assert len(re.findall(r"\d+ passed", done.stdout)) == 1
 

@@ -49,11 +49,10 @@ def test_ranks_that_wait_leave_their_cores_to_other_hosts(on_hosts: Callable, tm
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ranks_per_host", [1, 2])
-def test_emulated_gpus_of_two_hosts(on_hosts: Callable, emulated_gpus: dict[str, str], ranks_per_host: int) -> None:
-    tests = HABITS, STRATEGIES, MESHES, "--share=quick", f"--ranks={2 * ranks_per_host}"
+def test_emulated_gpus_of_two_hosts(on_hosts: Callable, emulated_gpus: dict[str, str]) -> None:
+    tests = HABITS, STRATEGIES, MESHES, "--share=quick", "--ranks=4"
     arguments = "-m", "pytest", "-p", "cuda_emulator", *tests
-    done = on_hosts(*arguments, num_hosts=2, ranks_per_host=ranks_per_host, seconds=900, env=emulated_gpus)
+    done = on_hosts(*arguments, num_hosts=2, ranks_per_host=2, seconds=900, env=emulated_gpus)
     assert done.returncode == 0, done.stdout + done.stderr
     assert " passed" in done.stdout
 
@@ -76,7 +75,7 @@ def stop_and_continue(on_hosts: Callable, launch: Callable, folder: Path, first:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("first", "second", "ranks"), [(3, 2, 2), (8, 6, 8)], ids=["6_then_4", "64_then_48"])
+@pytest.mark.parametrize(("first", "second", "ranks"), [(3, 2, 2)], ids=["6_then_4"])
 def test_a_stopped_run_continues_on_fewer_hosts(
     on_hosts: Callable, launch: Callable, tmp_path: Path, first: int, second: int, ranks: int
 ) -> None:

@@ -66,16 +66,6 @@ def test_the_same_bits_as_with_mpi(launch: Callable, no_mpi: dict[str, str], tmp
     assert "local shared memory" in local.stdout
 
 
-@pytest.mark.parametrize("ranks", [2, 3])
-@pytest.mark.slow
-def test_the_parallel_tests_pass(launch: Callable, no_mpi: dict[str, str], ranks: int) -> None:
-    """Some of them; `make test-features` runs all."""
-    tests = ("-m", "pytest", "-q", "tests/parallel/collectives/test_group.py", "--ranks", str(ranks))
-    done = launch("python", "-m", "hpctrain.local", "-n", str(ranks), *tests, env=no_mpi, timeout=120)
-    assert done.returncode == 0
-    assert len(re.findall(r"\d+ passed", done.stdout)) == 1
-
-
 def test_a_killed_rank_ends_the_others_and_is_named(training: Launched, tmp_path: Path) -> None:
     pids = ranks_of(training)
     os.kill(pids[1], signal.SIGKILL)

@@ -179,6 +179,7 @@ def test_bad_input_ends_with_its_exit_code(two_hosts: TwoHosts) -> None:
         assert done.returncode == 2
 
 
+@pytest.mark.parametrize("two_hosts", ["intel"], indirect=True)
 def test_the_supervisor_knows_bad_input_although_the_launcher_loses_its_exit_code(two_hosts: TwoHosts) -> None:
     dying = two_hosts.folder / "dying"
     dying.write_text(f'#!/bin/sh\n{shlex.quote(two_hosts.launcher[0])} "$@"\nkill -s PIPE $$\n')

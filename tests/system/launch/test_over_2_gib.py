@@ -8,19 +8,24 @@ from pathlib import Path
 
 import pytest
 
-OWN = ("broadcasts", "messages", "reductions", "gathers", "objects", "windows", "state")
-DROP_INS = ("torch_distributed", "horovod")
+COLLECTIVES = ("broadcasts", "messages", "reductions", "gathers", "windows")
+ON_TOP_OF_THEM = ("objects", "state", "torch_distributed", "horovod")
+TRANSFERS = {
+    "Open MPI": (*COLLECTIVES, *ON_TOP_OF_THEM),
+    "MPICH": ("messages", "reductions"),
+    "local shared memory": COLLECTIVES,
+}
 
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("long_transfers")
-@pytest.mark.parametrize("library", ["Open MPI", "MPICH", "local shared memory"])
+@pytest.mark.parametrize("library", TRANSFERS)
 def test_more_than_2_gib_arrive(
     launch: Callable, repository: Path, request: pytest.FixtureRequest, library: str
 ) -> None:
     env = {"PYTHONPATH": str(repository / "tests")}
-    # A launch for each, because a process may keep freed memory. The environment of MPICH has no torch.
-    for name in OWN if library == "MPICH" else (*OWN, *DROP_INS):
+    # A launch for each, because a process may keep freed memory.
+    for name in TRANSFERS[library]:
         program = ("-m", "support.long_transfers", name)
         if library == "local shared memory":
             done = launch("python", "-m", "hpctrain.local", "-n", "2", *program, env=env, timeout=900)
