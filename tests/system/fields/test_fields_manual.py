@@ -3,7 +3,6 @@
 import json
 import re
 
-import numpy as np
 import pytest
 
 pytestmark = pytest.mark.slow
@@ -52,18 +51,6 @@ def test_a_killed_prediction_goes_on(launch, tmp_path):
     expected = trained.predict(windows[number] for number in range(len(windows)))
     forecast = torch.from_numpy(xr.open_zarr(tmp_path / "forecast.zarr").sst.values)
     torch.testing.assert_close(forecast[:-1], expected[:, :, 0], equal_nan=True)
-
-
-def test_the_example_beats_persistence_at_every_lead(launch, tmp_path):
-    for command in (
-        "hpctrain new job ocean_forecast",
-        "mpirun -n 2 python -m hpctrain.train ocean_forecast.toml",
-        "hpctrain evaluate ocean_forecast --lead-steps 8 --out scores.json",
-    ):
-        assert launch("sh", "-c", command, cwd=tmp_path, timeout=SECONDS).returncode == 0
-    scores = json.loads((tmp_path / "scores.json").read_text())
-    for name in ("sst", "salinity"):
-        assert np.less(scores["rmse"][name], scores["persistence_rmse"][name]).all()
 
 
 def test_the_task_of_the_manual(launch, repository, tmp_path):

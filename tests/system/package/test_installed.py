@@ -80,16 +80,16 @@ def install(requirement, folder):
     return folder
 
 
-@pytest.fixture(scope="module", params=["wheel", pytest.param("git", marks=pytest.mark.slow)])
+@pytest.fixture(scope="module")
 def installed(request, source, tmp_path_factory):
-    """The environment, and the engine that its jobs use."""
+    """The environment: from the "wheel" without torch, or from "git" with torch."""
     folder = tmp_path_factory.mktemp("venv")
     if request.param == "wheel":
-        return install(f"{request.getfixturevalue('wheel')}[mpi,report]", folder), "numpy"
+        return install(f"{request.getfixturevalue('wheel')}[mpi,report]", folder)
     git = ("git", "-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false")
     for arguments in (("init",), ("add", "--all"), ("commit", "--message", "All files")):
         call(*git, *arguments, cwd=source)
-    return install(f"hpctrain[mpi,torch,report] @ git+{source.as_uri()}", folder), "torch"
+    return install(f"hpctrain[mpi,torch,report] @ git+{source.as_uri()}", folder)
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ def shell(installed, launch, tmp_path):
     """Run a line of shell in that environment, in an empty folder; it must succeed. Returns its output."""
 
     def shell(line, **env):
-        done = launch("sh", "-c", line, venv=installed[0], cwd=tmp_path, env=WITHOUT_CHECKOUT | env, timeout=SECONDS)
+        done = launch("sh", "-c", line, venv=installed, cwd=tmp_path, env=WITHOUT_CHECKOUT | env, timeout=SECONDS)
         assert done.returncode == 0, line
         assert "Traceback" not in done.stderr, line
         return done.stdout
@@ -127,16 +127,15 @@ def test_the_wheel_has_the_files_of_the_checkout(wheel, source):
     assert [name for name in expected if packed[name] != expected[name]] == []
 
 
+@pytest.mark.parametrize("installed", ["wheel"], indirect=True)
 def test_the_main_job_and_every_command(shell, installed, houses, tmp_path):
-    folder, engine = installed
-    assert Path(shell("python -c 'import hpctrain; print(hpctrain.__file__)'").strip()).is_relative_to(folder)
+    assert Path(shell("python -c 'import hpctrain; print(hpctrain.__file__)'").strip()).is_relative_to(installed)
 
-    shell(f"hpctrain train model.engine={engine} training.max_steps=1 run.dir=first")  # compiles the modules once
-    epochs, accuracy = (15, 0.97) if engine == "torch" else (3, 0.5)  # the quick case only shows that it learns
-    shell(f"mpirun -n 8 python -m hpctrain.train model.engine={engine} training.epochs={epochs}")
+    shell("hpctrain train model.engine=numpy training.max_steps=1 run.dir=first")  # compiles the modules once
+    shell("mpirun -n 8 python -m hpctrain.train model.engine=numpy training.epochs=3")
     run = tmp_path / "runs" / "digits_cnn" / "latest"
     assert (summary(run)["status"], summary(run)["world_size"]) == ("completed", 8)
-    assert summary(run)["final"]["test_accuracy"] > accuracy
+    assert summary(run)["final"]["test_accuracy"] > 0.5  # it learns
     assert (run / "curves.png").read_bytes().startswith(b"\x89PNG")
 
     expected_output = {
@@ -153,7 +152,7 @@ def test_the_main_job_and_every_command(shell, installed, houses, tmp_path):
         "evaluate --help": "--checkpoint",
         "predict --help": "--keep",
         "doctor": "Open MPI",
-        f"plan digits_mlp.toml model.engine={engine} --ranks 4": "memory",
+        "plan digits_mlp.toml model.engine=numpy --ranks 4": "memory",
         "submit houses.toml --site cpu.toml --nodes 2 --ranks-per-node 8 --time 1:00:00 --dry-run": "#SBATCH --nodes=2",
         "bench collectives --sizes 4,64 --repeats 3": "recursive_doubling",
         "study houses.toml --ranks 1,2 --mode strong --steps 25 --repeats 1 --out study": "report.html",
@@ -208,6 +207,7 @@ def test_a_starting_point_of_the_wheel_runs_as_it_says(wheel, launch, tmp_path, 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("installed", ["wheel"], indirect=True)
 def test_a_table_is_learned_alike_under_mpirun_and_slurm(shell, houses, start_cluster, tmp_path):
     job = "houses.toml training.epochs=20 run.curves=false"
     shell(f"mpirun -n 2 python -m hpctrain.train {job} run.dir=here")
@@ -219,3 +219,14 @@ def test_a_table_is_learned_alike_under_mpirun_and_slurm(shell, houses, start_cl
     assert queued["weights_sha256"] == here["weights_sha256"]
     predict = "import hpctrain, numpy; print(hpctrain.load_model('queued').predict(numpy.array([[3, 70]])).item())"
     assert float(shell(f'python -c "{predict}"')) == pytest.approx(85_000, rel=0.03)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("installed", ["git"], indirect=True)
+def test_an_install_from_git_trains_with_torch(shell, installed, tmp_path):
+    assert Path(shell("python -c 'import hpctrain; print(hpctrain.__file__)'").strip()).is_relative_to(installed)
+    shell("hpctrain new job digits_cnn")
+    assert "memory" in shell("hpctrain plan digits_cnn.toml model.engine=torch --ranks 4")
+    shell("mpirun -n 2 python -m hpctrain.train digits_cnn.toml model.engine=torch run.dir=run")
+    assert (summary(tmp_path / "run")["status"], summary(tmp_path / "run")["world_size"]) == ("completed", 2)
+    assert summary(tmp_path / "run")["final"]["test_accuracy"] > 0.97

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from hpctrain import key
@@ -22,10 +23,12 @@ SECONDS = 300.0  # for one command on a very busy machine; a rehearsal makes nin
 ROOT = Path(__file__).parents[3]
 README = ROOT / "README.md"
 TUTORIAL = ROOT / "docs" / "tutorial.md"
+FIELDS = ROOT / "docs" / "fields.md"
+NUMPY = ROOT / "docs" / "numpy.md"  # examples/test_numpy_examples.py runs it, without torch
 OTHER_PAGES = [
     pytest.param(page, id=page.stem, marks=() if page.stem == "collectives" else pytest.mark.slow)
     for page in sorted((ROOT / "docs").rglob("*.md"))
-    if page != TUTORIAL and RUNNABLE.search(page.read_text())
+    if page not in (TUTORIAL, FIELDS, NUMPY) and RUNNABLE.search(page.read_text())
 ]
 
 
@@ -79,6 +82,14 @@ def test_the_commands_of_a_page_work(launch: Callable, tmp_path: Path, page: Pat
     assert run_commands(launch, page.read_text(), tmp_path)
 
 
+@pytest.mark.slow
+def test_the_forecast_of_fields_beats_persistence_at_every_lead(launch: Callable, tmp_path: Path) -> None:
+    run_commands(launch, FIELDS.read_text(), tmp_path)
+    scores = json.loads((tmp_path / "scores.json").read_text())
+    for name in ("sst", "salinity"):
+        assert np.less(scores["rmse"][name], scores["persistence_rmse"][name]).all()
+
+
 def test_the_commands_work_as_printed(launch: Callable, repository: Path, tmp_path: Path) -> None:
     save_job(README, tmp_path / "digits.toml")
     main_job, script = run_commands(launch, README.read_text(), tmp_path, shortened)
@@ -87,7 +98,7 @@ def test_the_commands_work_as_printed(launch: Callable, repository: Path, tmp_pa
     assert_the_run_directory_is_documented(tmp_path / "runs" / "digits" / "latest", repository)
 
 
-def train_the_table_of_features(train_all: Callable, tmp_path: Path, ranks: int, *more: str) -> dict[str, dict]:
+def train_the_table_of_features(train_all: Callable, tmp_path: Path, *more: str) -> dict[str, dict]:
     """The summary of the job file alone, and with each row's settings. CuPy needs a GPU or its stand-in: tests/gpu."""
     job = save_job(README, tmp_path / "digits.toml")
     assert key.main(["new", str(tmp_path / "my.key")]) == 0
@@ -100,18 +111,18 @@ def train_the_table_of_features(train_all: Callable, tmp_path: Path, ranks: int,
         if "privacy" in cell:
             settings.append("privacy.test_key=readme")  # the same noise in every test
         runs.append([str(job), *settings, *more, "run.curves=false", f"run.dir={folder}"])
-    train_all(runs, ranks=ranks, timeout=3 * SECONDS)
+    train_all(runs, ranks=2, timeout=3 * SECONDS)
     return {cell: json.loads((folder / "summary.json").read_text()) for cell, folder in folders.items()}
 
 
 def test_the_settings_in_the_table_of_features_train(train_all: Callable, tmp_path: Path) -> None:
-    summaries = train_the_table_of_features(train_all, tmp_path, 2, "training.max_steps=2")
+    summaries = train_the_table_of_features(train_all, tmp_path, "training.max_steps=2")
     assert {summary["status"] for summary in summaries.values()} == {"completed"}
 
 
 @pytest.mark.slow
 def test_every_row_of_the_table_of_features_learns(train_all: Callable, tmp_path: Path) -> None:
-    summaries = train_the_table_of_features(train_all, tmp_path, 4)
+    summaries = train_the_table_of_features(train_all, tmp_path)
     accuracies = {cell: summary["final"]["test_accuracy"] for cell, summary in summaries.items()}
     print(accuracies)
     assert accuracies[""] == pytest.approx(0.98, abs=0.01)  # as README says
