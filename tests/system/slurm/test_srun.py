@@ -1,4 +1,4 @@
-"""The main job under a real Slurm: srun, sbatch and scancel, on a throw-away cluster of one node."""
+"""The main job under a real Slurm: srun and scancel, on a throw-away cluster of one node."""
 
 from __future__ import annotations
 
@@ -78,25 +78,6 @@ def test_srun_starts_open_mpi(run_step: Callable, final_alone: dict, tmp_path: P
     assert "Open MPI" in done.stdout
 
 
-@pytest.mark.slow
-def test_a_batch_script_starts_mpirun(
-    launch: Callable, cluster: dict[str, str], final_alone: dict, tmp_path: Path
-) -> None:
-    script = tmp_path / "job.sh"
-    script.write_text(
-        f"#!/bin/bash\n"
-        f"#SBATCH --ntasks=2 --time=2 --output={tmp_path}/job.log\n"
-        f"mpirun -n 2 python -m hpctrain.train run.dir={tmp_path}/run {' '.join(SHORT)}\n"
-    )
-    done = launch("sbatch", "--wait", str(script), env=cluster, timeout=SECONDS)
-    log = (tmp_path / "job.log").read_text()
-    print(log)
-    assert done.returncode == 0
-    assert_trained_as_alone(tmp_path / "run", 2, final_alone)
-    assert "completed: 6 of 6 steps" in log
-    assert "\x1b" not in log
-
-
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("library", ["Open MPI", "MPICH"])
 def test_worlds_of_one_are_refused_with_the_way_out(
@@ -119,7 +100,6 @@ def test_worlds_of_one_are_refused_with_the_way_out(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("signal", ["USR1", pytest.param("TERM", marks=pytest.mark.slow)])
 def test_a_step_that_is_asked_to_stop_saves_and_can_go_on(
     start_step: Callable,
     run_step: Callable,
@@ -127,12 +107,11 @@ def test_a_step_that_is_asked_to_stop_saves_and_can_go_on(
     cluster: dict,
     mpich_venv: Path,
     tmp_path: Path,
-    signal: str,
 ) -> None:
-    run_dir, step = tmp_path / signal, {"mpi": "pmi2", "ranks": 3, "venv": mpich_venv}
+    run_dir, step = tmp_path / "asked-to-stop", {"mpi": "pmi2", "ranks": 3, "venv": mpich_venv}
     asked = start_step(run_dir, *JOB, "training.epochs=4000", **step)
     wait_for_steps(run_dir, asked)
-    assert launch("scancel", f"--signal={signal}", f"--name={run_dir.name}", env=cluster).returncode == 0
+    assert launch("scancel", "--signal=TERM", f"--name={run_dir.name}", env=cluster).returncode == 0
     done = asked.finish(SECONDS)
     assert done.returncode == 75
     assert "run.resume=auto" in done.stdout

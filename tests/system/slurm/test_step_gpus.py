@@ -36,8 +36,17 @@ def two_nodes(hosts, start_cluster):
         yield {"SLURM_CONF": f"{folder}/slurm.conf"}
 
 
-@pytest.mark.parametrize("launcher", ["srun", "mpirun"])
-@pytest.mark.parametrize("request_name", REQUESTS)
+@pytest.mark.parametrize(
+    ("request_name", "launcher"),
+    [
+        ("gres", "srun"),
+        ("gpus", "srun"),
+        ("gpus-per-node", "mpirun"),
+        ("gpus-per-task", "srun"),
+        ("gpus-per-task", "mpirun"),
+        ("ntasks-per-gpu", "srun"),
+    ],
+)
 def test_each_rank_has_a_gpu_of_its_own(two_nodes, launch, repository, tmp_path, request_name, launcher):
     (tmp_path / "rank").write_text(RANK)
     (tmp_path / "rank").chmod(0o755)

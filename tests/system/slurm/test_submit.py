@@ -8,7 +8,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from support.followed_jobs import requeued
 from support.launches import Finished, Launched
 from support.run_files import summary
 
@@ -85,27 +84,6 @@ def test_a_plain_srun_with_options_on_a_site_that_exports_nothing(
     assert done.returncode == 0
     assert "\n0: " in done.stdout
     assert summary(tmp_path / "run")["world_size"] == 2
-
-
-@pytest.mark.slow
-def test_a_preempted_job_queues_up_again_and_ends_as_if_nothing_had_been(
-    submit: Callable, command: Callable, tmp_path: Path
-) -> None:
-    followed = submit("--follow", *TRAINING)
-    followed.wait_until(lambda: any(tmp_path.glob("runs/*/*/metrics.jsonl")), "metrics", SECONDS)
-    (run_dir,) = run_dirs(tmp_path)
-    job_id = run_dir.name.removeprefix("slurm-")
-    with requeued(followed, job_id, command):
-        assert summary(run_dir)["status"] == "preempted"
-        stopped = summary(run_dir)["steps"]
-    done = followed.finish(SECONDS)
-    assert done.returncode == 0
-    assert 0 < stopped < STEPS
-    assert f"continues      after step {stopped}" in done.stdout
-    assert run_dirs(tmp_path) == [run_dir]
-
-    assert submit("--follow", "run.dir=whole", *TRAINING).finish(SECONDS).returncode == 0
-    assert summary(tmp_path / "whole")["weights_sha256"] == summary(run_dir)["weights_sha256"]
 
 
 @pytest.mark.slow

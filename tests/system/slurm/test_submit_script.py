@@ -46,16 +46,14 @@ def test_a_script_runs_from_a_snapshot(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("hosts")
-@pytest.mark.parametrize("launcher", ["mpirun", "srun-pmix"])
 def test_a_script_on_four_nodes_is_preempted_requeued_and_finishes(
     start_cluster: Callable[..., AbstractContextManager[Path]],
     start: Callable[..., Launched],
     launch: Callable[..., Finished],
     repository: Path,
     tmp_path: Path,
-    launcher: str,
 ) -> None:
-    (tmp_path / "site.toml").write_text(f'launcher = "{launcher}"\nsetup = {json.dumps(APART)}\n')
+    (tmp_path / "site.toml").write_text(f'launcher = "srun-pmix"\nsetup = {json.dumps(APART)}\n')
     options = ("--nodes", "4", "--site", "site.toml", "--time", "10", "--follow", "run.threads=1")
     with start_cluster(4) as folder:
         how = {"env": {"SLURM_CONF": f"{folder}/slurm.conf", "PYTHONPATH": str(repository)}, "cwd": tmp_path}

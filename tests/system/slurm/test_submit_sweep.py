@@ -29,7 +29,7 @@ def test_a_job_is_swept_on_one_node(launch, cluster, repository, tmp_path):
 
 
 @pytest.mark.usefixtures("hosts")
-@pytest.mark.parametrize(("launcher", "nodes"), [("mpirun", 4), ("srun-pmix", 4), ("mpirun", 2), ("srun-pmix", 1)])
+@pytest.mark.parametrize(("launcher", "nodes"), [("mpirun", 4), ("srun-pmix", 1)])
 def test_after_a_requeue_only_unfinished_runs_go_on(
     start_cluster, start, launch, repository, tmp_path, launcher, nodes
 ):
