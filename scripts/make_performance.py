@@ -29,7 +29,7 @@ PAGES = [
     ROOT / page for page in ("README.md", "docs/performance.md", "docs/reproduced.md", "docs/reference/parallelism.md")
 ]
 BLOCK = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
-ALL_REDUCE_PAGE = "docs/performance.md#collectives"
+FIXED_COST = "fixed_cost/result"
 HEADER = ["case", "hpctrain", "baseline", "kind", "verdict"]
 # How the pages call the cases and peers of the results.
 NAMES = {
@@ -231,9 +231,9 @@ def rates() -> str:
     return f"The median limit was {limit:.0f} GFLOP/s.\n\n{shown}\n\n{commands(result)}"
 
 
-def fixed_cost(step: str) -> str:
+def fixed_cost(step: str, contenders: Collection[str] = FIXED_COST_TITLES) -> str:
     """A row for each interface, and a column for each model and number of ranks. A cell has the ratio to the bound."""
-    samples = (sample for sample in read_samples(KEPT / "fixed_cost/result.jsonl") if sample.case["step"] == step)
+    samples = (sample for sample in read_samples(KEPT / f"{FIXED_COST}.jsonl") if sample.case["step"] == step)
     cells: dict[str, dict[str, str]] = {}
     for row in summarise(samples, {"plain": fixed_cost_benchmark.BOUND_OF}, ()):
         text = f"{digits(row.value.median * SCALES['ms'])} ms"
@@ -241,8 +241,8 @@ def fixed_cost(step: str) -> str:
             text += f" ({row.ratios['plain'].median:.2f}\N{MULTIPLICATION SIGN})"
         ranks = "1 rank" if row.case["ranks"] == 1 else f"{row.case['ranks']} ranks"
         cells.setdefault(row.contender, {})[f"{row.case['arrays']} arrays, {ranks}"] = text
-    lines = [[title, *cells[name].values()] for name, title in FIXED_COST_TITLES.items() if name in cells]
-    return f"{markdown([[f'{step} step', *cells['plain']], *lines])}\n\n{commands('fixed_cost/result')}"
+    lines = [[FIXED_COST_TITLES[name], *cells[name].values()] for name in contenders if name in cells]
+    return markdown([[f"{step} step", *cells["plain"]], *lines])
 
 
 def with_latency() -> str:
@@ -276,15 +276,9 @@ def machine() -> str:
     return text
 
 
-def readme_all_reduce() -> str:
-    """The rows of the manual for 2 ranks, with a column for each size; and the machine of README's figures."""
-    sizes, *times = zip(*(line[:3] for line in SHOWN_ALL_REDUCE.lines()), strict=True)
-    ours, peers = ([re.sub(r".*: | \(.*", "", text) for text in cells] for cells in times)
-    lines = [["all-reduce on 2 ranks", *sizes], ["hpctrain", *ours], ["fastest of 3 MPIs and Gloo", *peers]]
-    of_chart, of_table = (measured_on(result).partition(", ")[2] for result in (OF_TOOLS[0], ALL_REDUCE.result))
-    if of_chart == of_table:
-        return f"{markdown(lines)}\n\nThe chart and the table were measured {of_chart}."
-    return f"{markdown(lines)}\n\nThe chart was measured {of_chart}, and the table [separately]({ALL_REDUCE_PAGE})."
+def readme_fixed_cost() -> str:
+    shown = fixed_cost("training", ["plain", "job", "task", "run", "ddp", "accelerate", "lightning"])
+    return f"{shown}\n\nIt was measured {measured_on(FIXED_COST).partition(', ')[2]}. The other tools communicate through Gloo."
 
 
 def usual_place() -> str:
@@ -295,12 +289,6 @@ def usual_place() -> str:
 def reproduced_place() -> str:
     places = dict.fromkeys(measured_on(part.paths[0]) for part in PARTS if part.benchmark == "reproduce")
     return f"We computed our values at {'; and at '.join(places)}."
-
-
-def readme_reproduced() -> str:
-    comparisons = reproduced.read_comparisons(KEPT / "reproduce")
-    header, *rows = reproduced.table_of(reproduced.worst_layouts(comparisons))
-    return markdown([row[:4] for row in (header, *rows) if row is header or "loss" in row[0]])
 
 
 def measured_on(result: str) -> str:
@@ -384,9 +372,8 @@ PAUSE = Pair(
 
 TABLES: Mapping[str, Callable[[], str]] = {
     "machine": machine,
-    "readme_all_reduce": readme_all_reduce,
+    "readme_fixed_cost": readme_fixed_cost,
     "tally": lambda: tally(filled((ROOT / "docs/performance.md").read_text(encoding="utf-8"))),
-    "readme_reproduced": readme_reproduced,
     "reproduced": lambda: markdown(reproduced.table(KEPT / "reproduce")),
     "reproduced_place": reproduced_place,
     "tools": tools,
@@ -399,7 +386,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         ),
     ),
     "rates": rates,
-    "fixed_cost": partial(fixed_cost, "training"),
+    "fixed_cost": lambda: f"{fixed_cost('training')}\n\n{commands(FIXED_COST)}",
     "fixed_cost_evaluation": partial(fixed_cost, "evaluation"),
     "numpy_steps": partial(
         compare,

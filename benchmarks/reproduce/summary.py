@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.harness.page import Table
@@ -23,20 +22,6 @@ def table(folder: Path) -> Table:
 def read_comparisons(folder: Path) -> list[Comparison]:
     files = [folder / f"result-{part}.jsonl" for part in PARTS]
     return [Comparison(**line) for file in files if file.exists() for line in read_measurements(file)]
-
-
-def worst_layouts(comparisons: Iterable[Comparison]) -> list[Comparison]:
-    """One comparison for each published result: the one that is furthest from it, so that no miss is hidden."""
-    by_result: dict[str, list[Comparison]] = {}
-    for comparison in comparisons:
-        by_result.setdefault(comparison.what, []).append(comparison)
-    chosen = []
-    for layouts in by_result.values():
-        worst = max(layouts, key=lambda comparison: comparison.difference)
-        if len(layouts) > 1:
-            worst = replace(worst, layout=f"{worst.layout}, the worst of {len(layouts)} layouts")
-        chosen.append(worst)
-    return chosen
 
 
 def table_of(comparisons: Iterable[Comparison]) -> Table:

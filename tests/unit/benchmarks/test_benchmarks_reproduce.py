@@ -125,11 +125,6 @@ def test_a_start_on_the_same_ranks_or_from_the_beginning_is_no_resume(
         fashion_mnist.check_start(tmp_path, 3, 3001)
 
 
-def test_one_row_for_several_layouts_shows_a_miss_of_any() -> None:
-    failed = replace(SERIES, layout="2 shards", ours=[])
-    other = replace(SERIES, what="accuracy")
-    _, *rows = summary.table_of(summary.worst_layouts([SERIES, failed, SERIES, other]))
-    assert [(row[1], row[-1]) for row in rows] == [
-        ("2 shards, the worst of 3 layouts", "MISS"),
-        ("2 stages", "matches"),
-    ]
+def test_a_layout_without_a_result_is_a_miss() -> None:
+    _, *rows = summary.table_of([replace(SERIES, layout="2 shards", ours=[]), SERIES])
+    assert [(row[1], row[-1]) for row in rows] == [("2 shards", "MISS"), ("2 stages", "matches")]
