@@ -41,7 +41,7 @@ Shows what to expect of a job before it runs: the parts of the model on each ran
 the time of a step, and whether plain data parallelism would be faster. With parallel.strategy=auto it first shows the
 strategy that would be selected, and the alternatives.
 
-  python -m hpctrain.plan jobs/pipeline_gpt.toml --ranks 8 --nodes 2 parallel.pipeline=4
+  python -m hpctrain.plan job.toml --ranks 8 --nodes 2 parallel.pipeline=4
 
 Does not start MPI. It times the blocks of the model on this machine, and assumes that all nodes are like this one.
 For a model that is too large to be timed here, it shows memory and bytes from the shapes alone.

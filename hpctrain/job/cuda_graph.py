@@ -21,8 +21,10 @@ def why_not_replayable(job: Job, is_plain: bool, num_passes: int) -> str:
         "the loss is not built in": job.has_own_loss,
         "the job has differential privacy": job.privacy.is_on,
         "training.reproducible is true": training.reproducible,
+        # Other strategies communicate, or compute on the host, within a step.
         "the job does not use plain data parallelism": not is_plain,
         "a step has several micro-batches": num_passes > 1,
+        # These three compute the keys of dropout on the host, and a replay would repeat them.
         "training.dropout_masks is by_sample": not job.allows_masks_by_pass,
         "training.compile is true": training.compile,
         "training.checkpoint_activations is true": training.checkpoint_activations,

@@ -181,10 +181,9 @@ class Run(RunLifecycle):
 
         A dict of NumPy or CuPy arrays, such as `{"x": x, "y": y}`, is a table, with a row for each sample. Its batches
         are arrays of the same library. A rank without samples gets arrays with 0 rows, and no filler. Besides
-        `batch_size`, a table takes only `shuffle`, `drop_last` and `cost`. A tuple of arrays is also a table, unless
-        each array could be one sample, as when all arrays have the same shape: see docs/reference/scripts.md. Torch
-        tensors are not a table, so put them into a TensorDataset. The batches of a data set that is not a table are
-        tensors, or arrays if torch is not installed.
+        `batch_size`, a table takes only `shuffle`, `drop_last` and `cost`. A tuple of arrays or of torch tensors
+        is also a table, unless each array could be one sample: see docs/reference/scripts.md. The batches of a data set
+        that is not a table are tensors, or arrays if torch is not installed.
 
         Args:
             dataset: a Dataset or an IterableDataset of torch, or a table.

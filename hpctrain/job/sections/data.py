@@ -527,8 +527,8 @@ class Data(Section):
     )
     changed: Literal["refuse", "accept"] = setting(
         "refuse",
-        description="what to do if a continued run (run.resume) finds other data than before, or if arrays have other "
-        "coordinates or units than in training; accept: continue, if number and shape of the samples are the same",
+        description="what to do if a resumed job, script or sweep finds other data than before, or if arrays have "
+        "other coordinates or units than in training; accept: go on, if a job's samples keep their number and shape",
         effect=Effect.DATA,
         privacy=SAFE,
         traits=Trait.ANY_TASK

@@ -92,7 +92,7 @@ class Run(Section):
     )
     trust_dir: bool = setting(
         False,
-        description="continue the run although strangers can write its directory",
+        description="continue the run although strangers can write its directory, or its sealed job.json was edited",
         effect=Effect.NOTHING,
         privacy=SAFE,
         traits=Trait.ONE_START,

@@ -233,7 +233,9 @@ def _new_parser() -> Parser:
     slurm.add_argument("--nodes", type=positive, metavar="N", help="nodes of the largest job")
     slurm.add_argument("--time", default="", help="time limit of each job in Slurm's notation: 2:00:00")
     add_site_flags(slurm)
-    slurm.add_argument("--cores-per-rank", type=positive, metavar="N", help="default: an equal share of a node")
+    slurm.add_argument(
+        "--cores-per-rank", type=positive, metavar="N", help="default: 4 for a GPU, else a share of a node"
+    )
     slurm.add_argument("--gpus-per-node", type=count, metavar="N", help="default: the site's, for a job on GPUs")
     slurm.add_argument("--mail", default="", metavar="ADDRESS", help="notify when a job ends or fails")
     return parser
