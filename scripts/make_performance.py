@@ -278,7 +278,8 @@ def machine() -> str:
 
 def readme_fixed_cost() -> str:
     shown = fixed_cost("training", ["plain", "job", "task", "run", "ddp", "accelerate", "lightning"])
-    return f"{shown}\n\nIt was measured {measured_on(FIXED_COST).partition(', ')[2]}. The other tools communicate through Gloo."
+    place = measured_on(FIXED_COST).partition(", ")[2]
+    return f"{shown}\n\nIt was measured {place}. The other tools communicate through Gloo."
 
 
 def usual_place() -> str:

@@ -65,7 +65,7 @@ class Rehearsal:
             earlier.append(other_ranks.on_one_rank())
             yield earlier[-1]
         if any(row.is_failure for row in earlier):
-            yield RehearsalRow(OTHER_RANKS, "not compared", "first mend the failure above")
+            yield RehearsalRow(OTHER_RANKS, "not compared", "first fix the failure above")
         else:
             yield other_ranks.resume(planned_stops(runs.reference)[:1])
         if runs.ranks > 1 and not runs.trainer and any(facts.has_gpu for facts in runs.facts):

@@ -55,7 +55,7 @@ def state_dict(model: Any, optimizer: Any = None) -> dict[str, Any]:
     Returns:
         `{"model": model.state_dict(), "optimizer": optimizer.state_dict()}` of the whole model. For a list of
         optimizers, "optimizer" is a list, and for None it is missing. For a model of `hpctrain.nn`, "model" has a NumPy
-        array for each parameter.
+        array for each parameter and buffer.
 
     Raises ModelError for an optimizer that was not passed to `distribute`.
 
