@@ -10,6 +10,9 @@ import pytest
 MOST_LINES = 150
 """Of one release, or of the changes since the last one."""
 
+OLDER_RELEASES = "Upgrading from a release before"
+"""The heading of the section that sums up all older releases, and so may be longer."""
+
 
 @pytest.fixture
 def releases(repository: Path) -> dict[str, str]:
@@ -21,7 +24,7 @@ def releases(repository: Path) -> dict[str, str]:
 def test_each_release_is_short(releases: dict[str, str]) -> None:
     for name, text in releases.items():
         length = text.count("\n")
-        assert length <= MOST_LINES, (
+        assert length <= MOST_LINES or name.startswith(OLDER_RELEASES), (
             f"CHANGELOG.md has {length} lines for {name}, at most {MOST_LINES} are allowed. Combine entries, and leave "
             "out what users neither gain nor must do"
         )
@@ -31,7 +34,9 @@ def test_each_release_has_each_heading_once(releases: dict[str, str]) -> None:
     """A merge that keeps both sides repeats them."""
     for name, text in releases.items():
         headings = re.findall(r"^###+ (.*)$", text, re.MULTILINE)
-        expected = [
-            heading for heading in ("Added", "Changed", "Deprecated", "Removed", "Fixed") if heading in headings
-        ]
-        assert headings == expected, f"CHANGELOG.md, {name}"
+        assert len(headings) == len(set(headings)), f"CHANGELOG.md, {name}"
+
+
+def test_the_newest_release_opens_with_what_users_must_do(releases: dict[str, str]) -> None:
+    newest = next(text for name, text in releases.items() if name != "Unreleased")
+    assert re.findall(r"^### (.*)$", newest, re.MULTILINE)[0] == "What you must do"
