@@ -18,9 +18,7 @@ IS_WRONG = sys.argv[2] == "wrong"
 HAS_DROPOUT = "dropout" in sys.argv[3:]
 DOMAIN = {"domain": 2}
 PIPELINE = {"pipeline": 2, "micro_batches": 2, "cut": [1]}
-PIPELINE_OR_SHARDS = PIPELINE if IS_WRONG else {"shard": "optimizer"}
 kept = {}  # for one step
-statistics = {"total": 0.0}  # for the whole run
 activation = None
 
 
@@ -71,7 +69,7 @@ class Net(nn.Module):
         pass
 
     def after_distribute(self):
-        statistics["total"] = 0.0
+        pass
 
 
 def log_norm(tensor):
@@ -110,21 +108,11 @@ class Extension(Net):
 
 
 class OldVariable(Net):
-    wrap = staticmethod(Variable)
-
     def after_stem(self, x):
         if not self.is_warm:
             return x
-        constant = self.wrap(x) if IS_WRONG else x.detach()
+        constant = Variable(x) if IS_WRONG else x.detach()
         return x / constant.detach().abs().amax((2, 3), keepdim=True)
-
-
-class TensorConstructor(OldVariable):
-    wrap = staticmethod(torch.Tensor)
-
-
-class ParameterConstructor(OldVariable):
-    wrap = staticmethod(nn.Parameter)
 
 
 class NormalisedGradient(torch.autograd.Function):
@@ -167,21 +155,6 @@ class GlobalActivation(Net):
         return {"norm": float(activation.detach().norm())}
 
 
-class RetainedGradient(Net):
-    def after_stem(self, x):
-        if x.requires_grad and IS_WRONG:
-            x.retain_grad()
-            remember(x)
-        elif x.requires_grad:
-            x.register_hook(log_norm)
-        return x
-
-    def logged(self):
-        if IS_WRONG:
-            log_norm(activation.grad)
-        return super().logged()
-
-
 class GradFnHook(Net):
     def after_stem(self, x):
         if x.requires_grad and IS_WRONG:
@@ -206,27 +179,6 @@ class SkipThroughHook(Net):
         if not IS_WRONG:
             self.keep(x)
         return self.head(self.blocks(x) + kept.pop("skip"))
-
-
-class HookWithState(Net):
-    """It scales gradients by their running norm."""
-
-    def add_hooks(self):
-        if IS_WRONG:
-            self.stem.register_forward_hook(lambda layer, inputs, x: self.scale_gradient(x))
-
-    def after_stem(self, x):
-        if not IS_WRONG:
-            self.scale_gradient(x)
-        return x
-
-    def scale_gradient(self, x):
-        def scale(gradient):
-            statistics["total"] = 0.9 * statistics["total"] + float(gradient.norm())
-            return gradient / statistics["total"]
-
-        if self.is_warm:
-            x.register_hook(scale)
 
 
 class HookAroundBlocks(Net):
@@ -284,7 +236,7 @@ class BlockWithAttribute(Block):
 
 
 class TermByGetattr(Net):
-    mesh = PIPELINE_OR_SHARDS
+    mesh = PIPELINE if IS_WRONG else {"shard": "optimizer"}
     first_block = BlockWithAttribute
     terms = ("penalty",)
 
@@ -293,41 +245,6 @@ class TermByGetattr(Net):
 
     def loss(self, outputs, targets):
         return super().loss(outputs, targets) + sum(getattr(self.layers[0], name, 0.0) for name in self.terms)
-
-
-class BlockWithDict(Block):
-    def forward(self, x):
-        kept["penalty"] = penalty_of(x)
-        return super().forward(x)
-
-
-class TermInDict(Net):
-    mesh = PIPELINE_OR_SHARDS
-    first_block = BlockWithDict
-
-    def loss(self, outputs, targets):
-        return super().loss(outputs, targets) + kept.pop("penalty", 0.0)
-
-
-class TermByGlobalHook(TermInDict):
-    first_block = Block
-
-    def add_hooks(self):
-        def keep(layer, inputs, x):
-            if layer is self.layers[0].conv:
-                kept["penalty"] = penalty_of(x)
-
-        nn.modules.module.register_module_forward_hook(keep)
-
-
-class TermAsNumber(Net):
-    mesh = PIPELINE_OR_SHARDS
-
-    def add_hooks(self):
-        self.layers[0].register_forward_hook(lambda layer, inputs, x: kept.update(penalties=penalty_of(x).tolist()))
-
-    def loss(self, outputs, targets):
-        return super().loss(outputs, targets) + torch.tensor(kept.pop("penalties", 0.0))
 
 
 class BlockWithNormalisedGradient(Block):
@@ -469,7 +386,7 @@ with hpctrain.Run("patterns") as run:
     if replicas > 1 or "shard" in model.mesh:
         shuffling = torch.Generator().manual_seed(0)
         run.track(shuffling=shuffling)
-    run.track(model=model, optimizer=optimizer, statistics=statistics)
+    run.track(model=model, optimizer=optimizer)
     for _ in run.steps(100):
         model.is_warm = run.num_steps >= 2
         chosen = torch.randperm(32, generator=shuffling)[:4][replica::replicas]

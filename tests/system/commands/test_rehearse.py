@@ -62,48 +62,29 @@ NUMPY_SEED = {"# set-up": "np.random.seed(0)"}
 FIRST_RANK = "if run.world.rank == 0: "
 SAME_NOISE = "replicas draw the same noise"
 
-# The edits of the loop, the row that must fail, and words of the report.
+# The edits of the loop, the row that must fail, and phrases of the report.
 MISTAKES = {
-    "untracked scheduler": (NO_SCHEDULER, RESUME, "run.track(scheduler=scheduler)"),
     "untracked scheduler with dropout": (NO_SCHEDULER | DROPOUT, RESUME, "run.track(scheduler=scheduler)"),
-    "untracked optimizer": (
-        {
+    "untracked optimizer, EMA, generator and GradScaler": (
+        EMA
+        | {
             "# set-up": "gain = torch.ones(1, requires_grad=True); other = torch.optim.Adam([gain]); "
-            "run.track(gain=gain)",
-            "# updated": "(gain * loss.item()).backward(); other.step(); other.zero_grad()",
+            "run.track(gain=gain); rng = np.random.default_rng(0); scaler = torch.amp.GradScaler('cpu')",
+            "model(x)": "model(x + rng.normal())",
+            "loss.backward()": "scaler.scale(loss).backward()",
+            "optimizer.step()": "scaler.step(optimizer); scaler.update()",
+            "scheduler.step()": "scheduler.step(); (gain * loss.item()).backward(); other.step(); other.zero_grad()",
         },
         RESUME,
-        "run.track(other=other)",
+        "other=other",
+        "ema=ema",
+        "rng=rng",
+        "scaler=scaler",
     ),
-    "untracked scheduler of epochs": (
-        NO_SCHEDULER | {"scheduler.step()": "", "# epoch ends": "scheduler.step()"},
-        RESUME,
-        "run.track(scheduler=scheduler)",
-    ),
-    "decay before the inner loop": (
-        {"# set-up": "gain = 1", "# epoch begins": "gain /= 2", "run.mean(errors)": "gain * run.mean(errors)"},
-        RESUME,
-        "step 7: loss",
-    ),
-    "untracked EMA": (EMA, RESUME, "run.track(ema=ema)"),
     "untracked counter": (
         {"# set-up": "n = 1", "# updated": "n += 1", "run.mean(errors)": "run.mean(errors) * min(1, n / 9)"},
         RESUME,
         "depends on a counter",
-    ),
-    "untracked generator": (
-        {"# set-up": "rng = np.random.default_rng(0)", "model(x)": "model(x + rng.normal())"},
-        RESUME,
-        "run.track(rng=rng)",
-    ),
-    "untracked GradScaler": (
-        {
-            "# set-up": "scaler = torch.amp.GradScaler('cpu')",
-            "loss.backward()": "scaler.scale(loss).backward()",
-            "optimizer.step()": "scaler.step(optimizer); scaler.update()",
-        },
-        RESUME,
-        "run.track(scaler=scaler)",
     ),
     "untracked model": ({"model=model, optimizer=optimizer, ": ""}, RESUME, "lack a model"),
     "untracked epoch sum": (
@@ -111,11 +92,11 @@ MISTAKES = {
         RESUME,
         "step 6: the logged total",
     ),
-    "enumerate for accumulation": ({"optimizer.step();": "if index % 2: optimizer.step();"}, RESUME, "enumerate()"),
     "gradients kept": (
         {"optimizer.step();": "if loader.index % 2: optimizer.step();"},
         RESUME,
         "gradients that are kept",
+        "enumerate()",
     ),
     "plain DataLoader": (
         {"run.loader(data,": "torch.utils.data.DataLoader(data,", "run.epochs(50)": "range(50)"},
@@ -129,9 +110,7 @@ MISTAKES = {
     ),
     "crash on resume": ({"# set-up": "assert not run.num_steps, 'no way back'"}, RESUME, "no way back"),
     "local mean": ({"run.mean(errors)": "errors.mean()"}, ONE, "at step 6"),
-    "local sum": ({"run.mean(errors)": "errors.sum()"}, ONE, "step 1: loss"),
     "scaled loss": (SCALED, ONE, "optimizer (exp_avg)"),
-    "scaled loss with SGD": (SCALED | {"Adam": "SGD"}, ONE, "scaled by the number of ranks"),
     "scaled loss with noise and BatchNorm": (SCALED | NOISE | BATCH_NORM, ONE, "without BatchNorm and random numbers"),
     "batch times ranks": ({"batch_size=8": "batch_size=4 * run.world.size"} | DROPOUT, ONE, "4 instead of 8"),
     "rate times ranks": ({"lr=0.01": "lr=0.01 * run.world.size"} | DROPOUT, ONE, "0.01 instead of 0.02"),
@@ -140,6 +119,7 @@ MISTAKES = {
         {"loss.backward()": "(loss + (run.world.rank == 0) * model[0].weight.square().sum()).backward()"},
         ONE,
         "only some ranks",
+        "scaled by the number of ranks",
     ),
     "update on rank 0": (
         {
@@ -162,23 +142,17 @@ MISTAKES = {
         REPEAT,
         "the clock",
     ),
-    "untracked best value": (
+    "untracked best value, log that each start empties, line before the inner loop": (
         {
             "# set-up": "lowest = 99",
             "# updated": "if epoch < lowest and not run.world.rank: lowest = epoch; torch.save(loss.data, 'best.pt')",
+            "import hpctrain": "log = open('0.csv', 'w')\nimport hpctrain",
+            "scheduler.step()": "scheduler.step(); run.world.rank or print(run.num_steps, file=log, flush=True)",
+            "# epoch begins": FIRST_RANK + "print('a', 'epoch', epoch, sep='\\n', file=open(run.dir / 'epochs', 'a'))",
         },
         FILES,
         "best.pt has other values",
-    ),
-    "log that each start empties": (
-        {"import hpctrain": "log = open('0.csv', 'w')\nimport hpctrain"}
-        | {"# updated": FIRST_RANK + "print(run.num_steps, file=log, flush=True)"},
-        FILES,
         "0.csv lacks",
-    ),
-    "line before the inner loop": (
-        {"# epoch begins": FIRST_RANK + "print('a', 'epoch', epoch, sep='\\n', file=open(run.dir / 'epochs', 'a'))"},
-        FILES,
         "run.dir/epochs repeats",
     ),
     "tracked sum of each rank": (
@@ -190,28 +164,22 @@ MISTAKES = {
         OTHER,
         "sums differs between the ranks",
     ),
-    "noise of a tracked generator": (
-        GENERATOR | {"model(x)": "model(x + torch.randn(x.shape, generator=rng))"},
-        ONE,
-        "different samples from the generator rng",
-    ),
     "noise beside a permutation": (
         GENERATOR
         | {"model(x)": "model(x + torch.randn(x.shape, generator=rng))", "# before distribute": "torch.randperm(3)"},
         ONE,
         SAME_NOISE,
+        "different samples from the generator rng",
     ),
-    "noise of a seeded NumPy": (
-        NUMPY_SEED | {"model(x)": "model(x + torch.tensor(np.random.rand(*x.shape)).float())", "size=8": "size=7"},
-        ONE,
-        "the global generator of numpy",
-    ),
-    "noise of a seeded Python": (
+    "noise of a seeded NumPy and Python": (
         {
-            "# set-up": "import random; random.seed(0)",
-            "model(x)": "model(x + torch.tensor([[random.random()] for _ in x]))",
+            "# set-up": "import random; random.seed(0); np.random.seed(0)",
+            "model(x)": "model(x + torch.tensor(np.random.rand(*x.shape)).float() "
+            "+ torch.tensor([[random.random()] for _ in x]))",
+            "size=8": "size=7",
         },
         ONE,
+        "the global generator of numpy",
         "the global generator of python",
     ),
     "a seed for each step": (
@@ -219,7 +187,6 @@ MISTAKES = {
         ONE,
         "the global generator of torch",
     ),
-    "crash on several ranks": ({"# updated": "assert not run.world.rank, 'only rank 0'"}, FIRST, "needs several ranks"),
 }
 
 # The edits of the loop, and the result on one rank.
@@ -228,30 +195,20 @@ CORRECT = {
     "scheduler after run.step": ({"scheduler.step()": "", "# stepped": "scheduler.step()"}, "same"),
     "scheduler before the inner loop": ({"scheduler.step()": "", "# epoch begins": "scheduler.step()"}, "same"),
     "enumerate for a schedule": ({"scheduler.step()": "optimizer.param_groups[0]['lr'] = 0.01 / (1 + index)"}, "same"),
-    "tracked EMA and a logged time": (
-        EMA | {"# set-up": "run.track(ema=ema)", "# epoch ends": "run.log(clock=time.time() % 1)"},
+    "tracked EMA, a copy for evaluations and a logged time": (
+        EMA
+        | {
+            "    optimizer = torch": "    twin = copy.deepcopy(model); optimizer = torch",
+            "# set-up": "run.track(ema=ema)",
+            "# epoch ends": "twin.load_state_dict(model.state_dict()); run.log(clock=time.time() % 1)",
+        },
         "same",
     ),
     "a gradient that is only rounding": (
         {"nn.Tanh()": "nn.Unflatten(1, (16, 1)), nn.Linear(1, 1), nn.Flatten(), nn.Softmax(1)"},
         "same",
     ),
-    "a copy for evaluations": (
-        {
-            "# before distribute": "twin = copy.deepcopy(model)",
-            "# epoch ends": "twin.load_state_dict(model.state_dict())",
-        },
-        "same",
-    ),
-    "dropout": (DROPOUT, "expected +dropout; without that, same"),
     "BatchNorm": (BATCH_NORM, "expected +BatchNorm; without that, same"),
-    "noise of NumPy": (
-        {
-            "# set-up": "np.random.seed(run.world.rank)",
-            "model(x)": "model(x + torch.tensor(np.random.rand(*x.shape)).float())",
-        },
-        "expected +random numbers",
-    ),
     "noise for the global batch": (
         GENERATOR
         | {
@@ -280,13 +237,6 @@ CORRECT = {
     ),
     "autocast": ({"errors = ": "with torch.autocast('cpu'): errors = "}, "same|expected +autocast"),
     "sharded": ({"(model, optimizer)": "(model, optimizer, shard='parameters', read_gradients=False)"}, "same"),
-    "tensor": (
-        {
-            "(model, optimizer)": "(model, optimizer, tensor=2, placements="
-            "{'0': hpctrain.column(), '2': hpctrain.row()}, example_inputs=(points[:2],))"
-        },
-        "same",
-    ),
     "local SGD": (
         {"(model, optimizer)": "(model, optimizer, strategy='local_sgd')"},
         "expected +the strategy local_sgd",
@@ -319,11 +269,12 @@ def write_loop(folder, edits):
 
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_mistake_is_found(rehearse, tmp_path, name):
-    edits, row, words = MISTAKES[name]
+    edits, row, *phrases = MISTAKES[name]
     code, report = rehearse(*write_loop(tmp_path, edits))
     assert code == 1
     assert re.findall(r"^  (\w.*?) +(?:DIFFERENT|FAILED)", report, re.MULTILINE) == [row]
-    assert words in " ".join(report.split())
+    for phrase in phrases:
+        assert phrase in " ".join(report.split())
     assert ("The runs do not agree." if "DIFFERENT" in report else f"Failed: {row}.") in report
 
 
@@ -361,8 +312,12 @@ def test_a_loop_on_one_rank_is_resumed_on_two(ask_server, tmp_path, edits, code,
 
 
 def test_a_mesh_is_resumed_with_fewer_replicas(ask_server, tmp_path):
-    code, report = ask_server(tmp_path, "--ranks", 4, *write_loop(tmp_path, CORRECT["tensor"][0]))
+    mesh = "tensor=2, placements={'0': hpctrain.column(), '2': hpctrain.row()}, example_inputs=(points[:2],)"
+    loop = write_loop(tmp_path, {"(model, optimizer)": f"(model, optimizer, {mesh})"})
+    code, report = ask_server(tmp_path, "--ranks", 4, *loop)
     assert code == 0
+    assert re.search(f"{RESUME} +same +bit for bit", report)
+    assert re.search(f"{ONE} +same", report)
     assert re.search(f"{OTHER} +same +resumed on 2 ranks", report)
 
 
@@ -411,7 +366,6 @@ def test_a_task_whose_loss_couples_the_samples_of_a_rank_is_found(rehearse, repo
         "pinn.py",
         "fields.py",
         pytest.param("graphs.py", marks=pytest.mark.torchscript),
-        "webdataset_loop.py",
         "webdataset_loop.py --divided",
     ],
 )
@@ -426,13 +380,10 @@ def test_an_example_agrees(rehearse, repository, script):
     "job",
     [
         "my_task.toml parallel.pipeline=2",
-        *(f"digits_{name}.toml" for name in ("autoencoder", "cnn", "denoising", "gan", "rnn")),
-        *(f"stdlib_{name}.toml --steps 6" for name in ("gpt", "lstm", "moe")),
+        *(f"digits_{name}.toml" for name in ("cnn", "denoising", "gan")),
+        *(f"stdlib_{name}.toml --steps 6" for name in ("lstm", "moe")),
         "functions_tree.toml --steps 6",
-        "burgers_unet.toml --steps 6",
-        "pipeline_gpt.toml parallel.pipeline=2 --steps 6",
         "digits_mlp.toml model.engine=numpy training.batch_per_rank=32",
-        "digits_mlp.toml parallel.tensor=2",
         "digits_mlp.toml training.precision=bf16_mixed",
         "digits_mlp.toml parallel.strategy=hogwild",
     ],

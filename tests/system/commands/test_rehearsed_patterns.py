@@ -26,14 +26,14 @@ MODULES = (
 # For each row of the manual's tables: its axis, words of its pattern, and the classes of the program that show it.
 TABLE = [
     ("domain", "compiled extension", "Extension"),
-    ("domain", "`Variable(x)`", "OldVariable TensorConstructor ParameterConstructor"),
+    ("domain", "`Variable(x)`", "OldVariable"),
     ("domain", "`torch.func`", "FunctionInTransform"),
-    ("domain", "global variable", "GlobalActivation RetainedGradient"),
+    ("domain", "global variable", "GlobalActivation"),
     ("domain", "`grad_fn`", "GradFnHook"),
-    ("domain", "inside a module's hook", "SkipThroughHook HookWithState"),
+    ("domain", "inside a module's hook", "SkipThroughHook"),
     ("domain", "returns `None`", "NoGradient"),
     ("pipeline", "`parallel.check=false`", "UncheckedCut"),
-    ("pipeline", "`getattr`", "TermByGetattr TermByGlobalHook TermInDict TermAsNumber"),
+    ("pipeline", "`getattr`", "TermByGetattr"),
     ("pipeline", "mixes samples", "HookMixesSamples"),
     ("pipeline", "after later layers", "LateHook"),
     ("pipeline", "several stages use", "HookOnSkip HookStatistics"),

@@ -74,18 +74,17 @@ def test_the_commands_of_the_manual(launch, repository, tmp_path):
     assert "wind" in done.stderr
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("mesh", ["parallel.data=2", "parallel.tensor=2"])
-def test_predict_says_how_many_samples_were_incomplete(launch, tmp_path, mesh):
+def test_predict_says_how_many_samples_were_incomplete(launch, tmp_path):
     rows = [f"{row},{row % 7},{'pq'[row % 2]}" for row in range(40)]
     (tmp_path / "train.csv").write_text("\n".join(["a,b,label", *rows]))
     (tmp_path / "new.csv").write_text("\n".join(["a,b,label", ",1,p", *rows, "1,,q", ",,q"]))
     settings = "data.source=csv", "data.path=train.csv", "model.kind=mlp", "training.max_steps=1", "run.dir=run"
     assert launch("hpctrain", "train", *settings, "run.curves=false", cwd=tmp_path, timeout=SECONDS).returncode == 0
-    options = "--data=new.csv", "--out=out", "--batch-size=8", "data.missing=impute", mesh
-    done = launch("hpctrain", "predict", "run", *options, ranks=2, cwd=tmp_path, timeout=SECONDS)
-    assert done.returncode == 0
-    assert (done.stdout + done.stderr).count("values are missing in 3 of 43 samples: the training means") == 1
+    for axis in ("data", "tensor"):
+        options = "--data=new.csv", f"--out={axis}", "--batch-size=8", "data.missing=impute", f"parallel.{axis}=2"
+        done = launch("hpctrain", "predict", "run", *options, ranks=2, cwd=tmp_path, timeout=SECONDS)
+        assert done.returncode == 0
+        assert (done.stdout + done.stderr).count("values are missing in 3 of 43 samples: the training means") == 1
 
 
 def test_a_supervisor_restarts_a_killed_prediction(launch, trained):
