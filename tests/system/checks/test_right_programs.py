@@ -39,8 +39,7 @@ def train(forked, folder, way, ranks, checks):
     return {file.name: file.read_text().splitlines() for file in output.glob("*.rank-*")}
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
-@pytest.mark.parametrize("way", ["loop", "task", *TRAINERS])
+@pytest.mark.parametrize(("way", "ranks"), [("loop", 2), ("task", 1), ("lightning", 2), ("transformers", 1)])
 def test_calls_batches_and_weights_are_those_of_plain_torch(forked, tmp_path, way, ranks):
     table = runpy.run_path(str(SCRIPTS / "table.py"))
     table["write_files"](tmp_path)

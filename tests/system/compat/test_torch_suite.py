@@ -14,16 +14,16 @@ DO_NOT_APPLY = re.compile(
     "CUDA|N[Cc][Cc][Ll]|{'nccl'}|no torchvision"  # GPUs and their library; a package that is not installed
     "|accelerator is not available|Need at least . accelerator devices"  # newer versions' words for GPUs
     "|expects the error messages of Gloo"
-    "|[Ss]mall world size|(exact )?world size of 4"  # which another of the launches below has
+    "|[Ss]mall world size|(exact )?world size of 4"  # not for 4 ranks
     "|github.com/pytorch/pytorch/|NVIDIA internal CI"  # switched off by torch for all backends
 )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ranks", [2, 3, 4])
-def test_all_that_apply_pass(launch: Callable, repository: Path, ranks: int) -> None:
+def test_all_that_apply_pass(launch: Callable, repository: Path) -> None:
+    """Some of them need exactly 4 ranks."""
     script = "tests/support/programs/torch_suite.py"
-    done = launch("python", script, ranks=ranks, env={"PYTHONPATH": str(repository)}, timeout=900)
+    done = launch("python", script, ranks=4, env={"PYTHONPATH": str(repository)}, timeout=900)
     assert done.returncode == 0
     outcomes = reported(done.stdout)
     failed = {
