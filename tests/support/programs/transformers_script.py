@@ -246,6 +246,8 @@ if __name__ == "__main__":
         runpy.run_path(str(Path(__file__).parents[1] / "renamed_names.py"))["rename"](
             [Trainer], "_globalstep_last_logged"
         )
+    if "fork" in features:  # a fork server imports the libraries again
+        multiprocessing.set_start_method("fork", force=True)
     if args.fsdp:
         allow_fsdp_on_cpus()
     if "mapped" in features and "hpctrain.adopt.adopted_run" in sys.modules:

@@ -8,7 +8,7 @@ from support.histories.machine import check_histories
 from support.histories.scripts import ScriptOperator
 from support.lightning_launches import PROGRAMS, forked_launches
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("lightning files")]
 SETTINGS = "run.resume=auto run.curves=false"
 FIRST_IS_BEST = "finds {'epoch=0-step=2.ckpt': 2, 'last.ckpt': 2} [2, 2, 2]"
 

@@ -6,7 +6,10 @@ from importlib.util import find_spec
 import pytest
 from support.lightning_launches import PROGRAMS, forked_launches
 
-pytestmark = pytest.mark.skipif(not find_spec("lightning"), reason="needs Lightning")
+pytestmark = [
+    pytest.mark.xdist_group("lightning memory"),
+    pytest.mark.skipif(not find_spec("lightning"), reason="needs Lightning"),
+]
 
 MODEL, WITH_ADAMW = 4, 12  # bytes for each weight
 

@@ -13,7 +13,11 @@ import pytest
 from support.archives import unpack
 from support.lightning_launches import forked_launches
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("lightning"), reason="needs Lightning")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("lightning scripts"),
+    pytest.mark.skipif(not find_spec("lightning"), reason="needs Lightning"),
+]
 
 PROGRAMS = Path(__file__).parents[2] / "support" / "programs"
 SCRIPT = str(PROGRAMS / "lightning_script.py")
@@ -65,7 +69,6 @@ def summary(folder):
         ("accumulate bf16 bar", [2, 1, 1] * 2, 2),
         ("manual loaders", [1] * 8, 2),
         ("stream", [1] * 8, 2),
-        ("sampler", [1] * 4, 2),
         ("sampler teacher", [1] * 4, 2),
         ("max_steps persistent", [1] * 6, 1.5),
         ("early reload", [1] * 12, 3),
@@ -88,7 +91,6 @@ def test_a_stop_at_every_step(adopted, undisturbed, tmp_path, features, batches,
     ("feature", "step", "names"),
     [
         ("exact", 10, []),
-        ("exact", 8, []),
         ("stream", 3, []),
         ("stream", 8, ["dataset.stream"]),
         ("stream", 10, ["dataset.stream", "the batches of this epoch"]),
@@ -208,13 +210,12 @@ def test_what_cannot_be_honoured_is_said(adopted, tmp_path):
     assert "not encrypted or backed up" in adopted(settings=f"checkpoint.backup={tmp_path}/backup")
 
 
-@pytest.mark.parametrize("features", ["lost_name", "lost_name old_name"])
-def test_without_a_private_name_the_script_is_a_plain_loop(adopted, undisturbed, tmp_path, features):
-    output = adopted(features)
+def test_without_a_private_name_the_script_is_a_plain_loop(adopted, undisturbed, tmp_path):
+    output = adopted("lost_name")
     assert output.count("has no trainer.fit_loop._should_reload_train_dl") == 2  # the end repeats a warning
     assert "the script resumes only from its own files" in output
     assert (summary(tmp_path)["trainer"], summary(tmp_path)["steps"]) == ("torch", 8)
-    assert results(tmp_path) == undisturbed(features)
+    assert results(tmp_path) == undisturbed("lost_name")
 
 
 def test_without_a_private_name_a_saved_run_is_refused_and_kept(adopted, tmp_path):

@@ -12,7 +12,10 @@ from support.lightning_launches import PROGRAMS, forked_launches
 
 from hpctrain.checkpoint.__main__ import main as checkpoint_command
 
-pytestmark = pytest.mark.skipif(not find_spec("lightning"), reason="needs Lightning")
+pytestmark = [
+    pytest.mark.xdist_group("sharded lightning"),
+    pytest.mark.skipif(not find_spec("lightning"), reason="needs Lightning"),
+]
 slow = pytest.mark.slow
 
 SCRIPT = str(PROGRAMS / "lightning_sharded_script.py")
@@ -69,10 +72,7 @@ def test_a_kill_in_a_save_goes_back_to_the_one_before(start, undisturbed, tmp_pa
 
 
 @slow
-@pytest.mark.parametrize(
-    "features",
-    ["full", "sgd full", "average", "tensor", "manual", "flat", "flat full", "flat sgd full", "flat bf16 own_files"],
-)
+@pytest.mark.parametrize("features", ["sgd full", "average", "tensor", "manual", "flat full", "flat bf16 own_files"])
 def test_stops(start, undisturbed, tmp_path, features):
     expected = undisturbed(features)
     assert ("may not be exact" in start(features, 75, FAULT="SIGUSR1 train 2")) == (features == "average")

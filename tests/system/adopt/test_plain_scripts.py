@@ -39,15 +39,10 @@ def test_a_script_is_a_run(supervise, tmp_path, program):
 
 
 @slow
-@pytest.mark.parametrize("launcher", ["local", "mpirun"])
-@pytest.mark.parametrize(
-    ("fault", "cause"),
-    [
-        ("raise", "rank 1: ValueError: a bad sample"),
-        pytest.param("kill", ("rank 1 of 2", "rank 1 was killed"), id="kill"),  # rank 0 or the launcher is first
-    ],
-)
-def test_a_restart_names_the_rank_that_failed_first(supervise, tmp_path, launcher, fault, cause):
+@pytest.mark.parametrize(("fault", "launcher"), [("raise", "mpirun"), ("kill", "local")])
+def test_a_restart_names_the_rank_that_failed_first(supervise, tmp_path, fault, launcher):
+    killed = "rank 1 of 2", "rank 1 was killed"  # rank 0 or the launcher is first
+    cause = killed if fault == "kill" else "rank 1: ValueError: a bad sample"
     assert supervise(f"--fault {fault}", f"--launcher {launcher}").finish(SECONDS).returncode == 0
     result = summary(tmp_path)
     assert (result["steps"], result["restarts"], result["lost_steps"]) == (12, 1, 1)

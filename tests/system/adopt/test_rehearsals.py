@@ -1,15 +1,11 @@
 """`hpctrain rehearse` for unchanged scripts."""
 
-import json
 import re
-import sys
-from itertools import count
-from pathlib import Path
 
 import pytest
-from support.launches import Launched, launch_environment
+from support.rehearsal_server import rehearsal_server
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("rehearsed scripts")]
 
 SET_UP = """
 import os, torch
@@ -66,23 +62,13 @@ EDITS = {
 
 
 @pytest.fixture(scope="module")
-def rehearse(repository, tmp_path_factory):
-    requests = tmp_path_factory.mktemp("rehearsals")
-    program = repository / "tests/support/programs/forked_rehearsals.py"
-    command = [sys.executable, str(program), str(requests), "lightning", "transformers.trainer"]
-    server = Launched(command, launch_environment(Path(sys.prefix), {"OMP_NUM_THREADS": "1"}), requests)
-    numbers = count()
+def rehearse(tmp_path_factory):
+    with rehearsal_server(tmp_path_factory.mktemp("rehearsals"), "lightning", "transformers.trainer") as ask:
+        yield lambda folder, *arguments: ask(folder, "--ranks", 2, "--steps", 9, "--", "train.py", *arguments)
 
-    def rehearse(folder, *arguments):
-        answer = requests / f"{next(numbers)}.answer"
-        words = [str(folder), "--ranks", "2", "--steps", "9", "--", "train.py", *arguments]
-        (requests / "new").write_text(json.dumps(words))
-        (requests / "new").rename(answer.with_suffix(".request"))
-        server.wait_until(answer.exists, "the end of the rehearsal", 600)
-        return json.loads(answer.read_text())
 
-    yield rehearse
-    server.kill()
+def rows_of(report):
+    return ", ".join(re.findall(r"(?m)^  .{21}(ran|same|expected|not compared|DIFFERENT|FAILED)  ", report))
 
 
 @pytest.mark.parametrize(
@@ -91,7 +77,6 @@ def rehearse(repository, tmp_path_factory):
         ("plain", "correct", 0, "ran, same, not compared, not compared", "9 steps on 2 ranks"),
         ("plain", "unseeded", 0, "ran, not compared, not compared, not compared", "has no seed"),
         ("plain", "idle", 2, "", "without a step of a torch optimizer"),
-        ("lightning", "correct", 0, "ran, same, same, expected, expected", "step 5 (end of an epoch)"),
         ("lightning", "lost name", 0, "ran, same, not compared, not compared", "hpctrain saves nothing"),
         ("lightning", "unseeded", 1, "ran, DIFFERENT", "sets no seed"),
         (
@@ -101,7 +86,6 @@ def rehearse(repository, tmp_path_factory):
             "ran, same, DIFFERENT, not compared, not compared",
             "checkpoint lacks",
         ),
-        ("transformers", "correct", 0, "ran, same, same, expected, expected", "step 5 (end of an epoch)"),
     ],
 )
 def test_the_rows_of_a_script(rehearse, tmp_path, kind, edit, code, results, words):
@@ -110,24 +94,27 @@ def test_the_rows_of_a_script(rehearse, tmp_path, kind, edit, code, results, wor
         text = text.replace(old, new)
     (tmp_path / "train.py").write_text(text)
     exit_code, report = rehearse(tmp_path)
-    print(report)
-    rows = re.findall(r"(?m)^  .{21}(ran|same|expected|not compared|DIFFERENT|FAILED)  ", report)
-    assert (exit_code, ", ".join(rows)) == (code, results)
+    assert (exit_code, rows_of(report)) == (code, results)
     assert words in report
 
 
 @pytest.mark.parametrize(
-    ("kind", "old", "new"),
+    ("kind", "old", "new", "results"),
     [
-        ("lightning", "max_epochs=50", "max_epochs=2, log_every_n_steps=1"),
-        ("transformers", "use_cpu=True", "use_cpu=True, save_steps=4, logging_steps=2"),
+        ("lightning", "max_epochs=50", "max_epochs=2, log_every_n_steps=1", "ran, same, same, expected, expected"),
+        (
+            "transformers",
+            "use_cpu=True",
+            "use_cpu=True, save_steps=4, logging_steps=2",
+            "ran, same, same, same, expected, expected",
+        ),
     ],
 )
-def test_the_files_of_a_library_raise_no_alarm_and_do_not_stay(rehearse, tmp_path, kind, old, new):
+def test_a_trainer_agrees_and_its_files_do_not_stay(rehearse, tmp_path, kind, old, new, results):
     (tmp_path / "train.py").write_text(SET_UP + SCRIPTS[kind].replace(old, new))
     code, report = rehearse(tmp_path)
-    print(report)
-    assert code == 0
+    assert (code, rows_of(report)) == (0, results)
+    assert "step 5 (end of an epoch)" in report
     assert "the ranks draw the same random numbers from the global generator of torch" in report
     assert not [*tmp_path.rglob("*.ckpt"), *tmp_path.rglob("checkpoint-*")]
 
@@ -185,7 +172,6 @@ def write_plain_loop(folder, edits):
 def test_a_plain_loop_is_stopped_after_its_own_save(rehearse, tmp_path, edits, code, row):
     write_plain_loop(tmp_path, edits)
     exit_code, report = rehearse(tmp_path)
-    print(report)
     assert exit_code == code
     assert re.search(f"stopped and resumed +{row}", report)
     assert not (tmp_path / "out").exists()

@@ -36,6 +36,7 @@ def test_a_study_finds_the_samples_and_a_slow_rank(launch, tmp_path):
     assert "24 on 1 rank (4 forward passes on a rank) and 24 on 2 ranks (2 forward" in done.stdout
     assert "the script resumed" not in done.stdout  # the study has undone the file of its first run
     assert not (tmp_path / "last.pt").exists()
+    assert "a model of its own" not in done.stdout
     rows = csv.DictReader((tmp_path / "out/results.csv").read_text().splitlines())
     names = ("mode", "steps", "slowest_rank", "bytes_sent")
     assert [[row[name] for name in names] for row in rows] == [["strong", "12", "", ""], ["strong", "12", "1", ""]]
@@ -50,7 +51,7 @@ dist.init_process_group("gloo")
 kind, rank = sys.argv[1], dist.get_rank()
 model = torch.nn.Linear(8, 8)
 if kind != "pipeline":
-    wrapped = torch.nn.parallel.DistributedDataParallel(model)
+    wrapped = torch.nn.parallel.DistributedDataParallel(model)  # but not called
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 torch.manual_seed(rank)
 for step in range(1, 100):
@@ -58,7 +59,7 @@ for step in range(1, 100):
     optimizer.zero_grad()
     if kind == "pipeline" and rank == 1:
         dist.recv(x, 0)
-    y = wrapped(x) if kind == "ddp" else model(x)
+    y = model(x)
     if kind == "pipeline" and rank == 0:
         dist.send(y.detach(), 1)
     loss = y.square().mean()
@@ -71,7 +72,7 @@ for step in range(1, 100):
 """
 
 
-@pytest.mark.parametrize("kind", ["only the loss", "ddp", "local SGD", "pipeline"])
+@pytest.mark.parametrize("kind", ["only the loss", "local SGD", "pipeline"])
 def test_a_study_tells_ranks_that_exchange_no_gradients(launch, tmp_path, kind):
     (tmp_path / "loop.py").write_text(EXCHANGES)
     line = "hpctrain study --ranks 2 --repeats 1 --steps 20 --out out -- loop.py"

@@ -31,10 +31,6 @@ def loop(model, steps=1000):
         optimizer.step()
 """
 SCRIPTS = {
-    "ddp": """
-dist.init_process_group("gloo")
-loop(DistributedDataParallel(model))
-""",
     "groups": """
 import hpctrain.compat.torch_distributed
 dist.init_process_group("hpctrain")

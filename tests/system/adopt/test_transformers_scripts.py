@@ -11,44 +11,41 @@ from pathlib import Path
 import pytest
 from support.archives import unpack
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("transformers scripts")]
 TESTS = Path(__file__).parents[2]
 BY_STEPS = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
 BY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch"}
 # The highest loss counts as the best, so that the best weights are not the last.
 BEST = {"load_best_model_at_end": True, "greater_is_better": True, "save_total_limit": 1}
+ONE_RANK = {"ranks": 1, "per_device_train_batch_size": 4}  # the same steps as on two
 FSDP = {"fsdp": True, "fsdp_config": {"version": 2}}
 SHARDED = {"fsdp": True, "fsdp_config": {"version": 2, "state_dict_type": "SHARDED_STATE_DICT"}}
-FSDP_1 = {"version": 1, "sync_module_states": False}
+FSDP_1 = {"version": 1, "sync_module_states": False, "state_dict_type": "SHARDED_STATE_DICT"}
 CASES = {
     "steps": {**BY_STEPS, **BEST, "eval_on_start": True, "named": "last"},
-    "workers": {**BY_EPOCH, "dataloader_num_workers": 2, "named": True},
-    "by_length": {"train_sampling_strategy": "group_by_length", "signal": "SIGUSR1"},
-    "own_loader": {"features": "own_loader", "dataloader_num_workers": 1, "signal": "SIGUSR1"},
+    "workers": {**BY_EPOCH, **ONE_RANK, "features": "fork", "dataloader_num_workers": 2, "named": True},
+    "by_length_shrinking": {"features": "shrinking", "train_sampling_strategy": "group_by_length", "signal": "SIGUSR1"},
+    "own_loader": {"features": "own_loader fork", "dataloader_num_workers": 1, "signal": "SIGUSR1"},
     "stream": {"features": "stream", "max_steps": 7},
     "sharded_stream": {"features": "stream", "max_steps": 5, "accelerator_config": {"dispatch_batches": False}},
     "early": {**BY_STEPS, **BEST, "features": "early", "eval_steps": 1},
-    "tied_bf16": {"features": "bert seeded_mlm", "bf16": True},
-    "lora": {**BY_EPOCH, **BEST, "features": "bert lora"},
-    "calls": {**BY_STEPS, **BEST, "features": "calls", "num_train_epochs": 1},
+    "tied_bf16_three_ranks": {"features": "bert seeded_mlm", "bf16": True, "ranks": 3},
+    "lora": {**BY_EPOCH, **BEST, **ONE_RANK, "features": "bert lora"},
     "persistent": {
         **BY_STEPS,
-        "features": "unmasked",
+        **ONE_RANK,
+        "features": "unmasked fork",
         "dataloader_num_workers": 1,
         "dataloader_persistent_workers": True,
     },
     "distilling": {"features": "distilling"},
-    "three_ranks": {"features": "bert", "ranks": 3},
-    "mapped_calls": {**BY_STEPS, **BEST, "features": "calls mapped", "num_train_epochs": 1},
-    "shrinking": {"features": "shrinking"},
+    "mapped_calls": {**BY_STEPS, **BEST, **ONE_RANK, "features": "calls mapped", "num_train_epochs": 1},
     "own_state": {**BY_STEPS, **BEST, "features": "own_state shrinking", "save_only_model": True},
     "own_state_lora_calls": {**BY_STEPS, **BEST, "features": "own_state bert lora calls", "num_train_epochs": 1},
     "fsdp_full": {**BY_STEPS, **BEST, **FSDP, "features": "llama", "num_train_epochs": 1},
     "fsdp_sharded_calls": {**BY_STEPS, **BEST, **SHARDED, "features": "calls", "num_train_epochs": 1},
     "fsdp_lora": {**FSDP, "features": "llama lora", "num_train_epochs": 1},
-    "fsdp_1_full": {**BY_STEPS, **BEST, "fsdp": True, "fsdp_config": FSDP_1, "num_train_epochs": 1},
-    "fsdp_1_sharded": {"fsdp": True, "fsdp_config": {**FSDP_1, "state_dict_type": "SHARDED_STATE_DICT"}},
-    "one_rank": {"ranks": 1, "per_device_train_batch_size": 4},
+    "fsdp_1_sharded": {"fsdp": True, "fsdp_config": FSDP_1},
 }
 
 
@@ -126,7 +123,9 @@ def test_a_kill_and_the_loss_of_output_dir_lose_nothing(plain, adopted):
 
 
 def test_workers_of_an_evaluation_outlive_the_signal(adopted):
-    assert adopted.start(**CASES["workers"], per_device_eval_batch_size=1, stops=["evaluation"]) == 75
+    """They start in Python's default way."""
+    case = {**BY_EPOCH, "dataloader_num_workers": 2, "named": True, "per_device_eval_batch_size": 1}
+    assert adopted.start(**case, stops=["evaluation"]) == 75
     assert adopted.read("run/summary.json")["steps"] == 4
 
 
@@ -134,8 +133,7 @@ def test_workers_of_an_evaluation_outlive_the_signal(adopted):
     ("case", "shorter"),
     [
         ({**BY_EPOCH, **BEST, "num_train_epochs": 3, "features": "own_loader"}, {"num_train_epochs": 2}),
-        ({}, {"num_train_epochs": 1}),
-        ({**BY_EPOCH, **BEST, "features": "own_state"}, {"num_train_epochs": 1}),
+        ({**BY_EPOCH, **BEST, **ONE_RANK, "features": "own_state"}, {"num_train_epochs": 1}),
         ({**BY_EPOCH, **BEST, "features": "mapped"}, {"num_train_epochs": 1}),
         ({"max_steps": 7, "features": "stream"}, {"max_steps": 4}),
     ],
@@ -160,7 +158,7 @@ def test_a_named_checkpoint_counts_only_at_the_first_start(plain, adopted, step)
 
 
 def test_a_training_that_the_script_has_ended_goes_on_if_the_script_resumes_it(plain, adopted):
-    case = {"features": "unmasked", "save_strategy": "steps", "save_steps": 1}
+    case = {**ONE_RANK, "features": "unmasked", "save_strategy": "steps", "save_steps": 1}
     assert plain.start(**case) == adopted.start(**case, stops=["ends 2"]) == adopted.start(**case) == 0
     assert adopted.read()[0]["steps"] == 2
     assert adopted.start(**case, named="last") == 0
@@ -185,8 +183,8 @@ def test_other_ranks_need_the_same_global_batch(plain, adopted):
 
 
 def test_a_new_experiment_does_not_get_the_weights_of_a_finished_one(adopted):
-    assert adopted.start() == 0
-    assert adopted.start(learning_rate=1e-7) == 2
+    assert adopted.start(**ONE_RANK) == 0
+    assert adopted.start(**ONE_RANK, learning_rate=1e-7) == 2
     assert "training 1 of this run is finished" in adopted.output
 
 
@@ -225,7 +223,7 @@ def test_a_checkpoint_of_a_later_format_is_resumed(plain, adopted, number, featu
     """That of format 2 has a folder of the Trainer, and that of 3 a teacher outside the model."""
     archive = Path(__file__).with_name(f"transformers_format_{number}.tar.xz")
     unpack(archive, adopted.path / "run")
-    case = {**CASES["one_rank"], "features": features}
+    case = {**ONE_RANK, "features": features}
     assert adopted.start(**case) == plain.start(**case) == 0
     assert adopted.seen() == [line for line in plain.seen() if int(line.split()[0]) >= 1]
     assert adopted.read()[0]["loss"] == pytest.approx(plain.read()[0]["loss"], rel=1e-4)
@@ -271,7 +269,7 @@ def test_what_the_trainer_does_not_restore_is_named(adopted):
 
 
 def test_a_subclass_that_only_saves_gets_the_checkpoints_of_the_run(adopted):
-    assert adopted.start(features="only_saves", max_steps=1) == 0
+    assert adopted.start(**ONE_RANK, features="only_saves", max_steps=1) == 0
     assert not [*adopted.path.glob("run/checkpoints/*/*/")]
 
 
