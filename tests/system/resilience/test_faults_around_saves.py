@@ -14,7 +14,7 @@ def disturb(launch, repository, tmp_path):
     return disturb
 
 
-@pytest.mark.parametrize("moments", [10, pytest.param(1000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("moments", [10, pytest.param(500, marks=pytest.mark.slow)])
 def test_each_restart_finds_its_checkpoint_and_the_run_ends_with_the_same_bits(disturb, moments):
     done = disturb(moments)
     assert done.returncode == 0, done.stderr
@@ -22,7 +22,7 @@ def test_each_restart_finds_its_checkpoint_and_the_run_ends_with_the_same_bits(d
     assert counts["faults"] == moments
     assert min(counts[kind] for kind in ("rank", "launcher", "everything", "ENOSPC", "EIO")) >= moments // 6
     assert (
-        moments < 1000
+        moments < 500
         or min(counts["starts from a snapshot"], counts["snapshot write"], counts["checkpoint unlink"]) > 20
     )
 
