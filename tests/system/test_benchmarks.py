@@ -85,7 +85,10 @@ def test_every_benchmark_has_tiny_options(repository: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", TINY)
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=[pytest.mark.older_torch] * (NEEDS.get(name) == "emulated_gpus")) for name in TINY],
+)
 def test_it_runs_at_a_tiny_size(launch: Callable, request: pytest.FixtureRequest, tmp_path: Path, name: str) -> None:
     if name in NEEDS:
         request.getfixturevalue(NEEDS[name])

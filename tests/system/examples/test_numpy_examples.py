@@ -34,6 +34,8 @@ def test_the_code_on_the_page_is_that_of_the_examples():
     examples = "".join((ROOT / "examples" / f"{name}.py").read_text() for name in EXAMPLES)
     blocks = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     others = [block for block in blocks if not any(textwrap.indent(block, " " * n) in examples for n in (0, 4, 8))]
+    # tests/unit/nn/test_nn_page.py runs these two classes.
+    others = [block for block in others if not re.search(r"^class (Kept|TiedHead)\b", block, re.MULTILINE)]
     assert others == ['world.all_reduce(gradient, algorithm="ring")\n']
 
 

@@ -24,6 +24,19 @@ pytestmark = pytest.mark.xdist_group("installed")
 
 SECONDS = 300.0  # for one command, on a very busy machine
 WITHOUT_CHECKOUT = {"PYTHONPATH": ""}
+FOR_USERS = "mpi,torch,data,fields,remote,report,live,mlflow,wandb,pretrained,encryption,signing,privacy"
+IMPORT_ALL = """\
+import importlib, pathlib, hpctrain
+package, missing = pathlib.Path(hpctrain.__file__).parent, set()
+for file in package.rglob("*.py"):
+    parts = file.relative_to(package).with_suffix("").parts
+    if parts[0] != "examples" and parts[-1] not in ("__init__", "sitecustomize"):
+        try:
+            importlib.import_module(".".join(["hpctrain", *parts]))
+        except ModuleNotFoundError as error:
+            missing.add(error.name)
+print(*missing)
+"""
 HOUSES = """\
 [data]
 source = "csv"
@@ -82,14 +95,19 @@ def install(requirement, folder):
 
 @pytest.fixture(scope="module")
 def installed(request, source, tmp_path_factory):
-    """The environment: from the "wheel" without torch, or from "git" with torch."""
+    """The environment: from the "wheel" without torch, or from "git" on Python 3.15 with all extras for users."""
     folder = tmp_path_factory.mktemp("venv")
     if request.param == "wheel":
         return install(f"{request.getfixturevalue('wheel')}[mpi,report]", folder)
     git = ("git", "-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false")
     for arguments in (("init",), ("add", "--all"), ("commit", "--message", "All files")):
         call(*git, *arguments, cwd=source)
-    return install(f"hpctrain[mpi,torch,report] @ git+{source.as_uri()}", folder)
+    if not shutil.which("python3.15"):
+        pytest.skip("there is no python3.15 in PATH")
+    call("python3.15", "-m", "venv", folder, cwd=folder)
+    pip = (folder / "bin" / "pip", "install", "--no-compile", "--only-binary", ":all:", "--no-binary", "hpctrain")
+    call(*pip, "-c", source / "constraints.txt", f"hpctrain[{FOR_USERS}] @ git+{source.as_uri()}")
+    return folder
 
 
 @pytest.fixture
@@ -223,10 +241,37 @@ def test_a_table_is_learned_alike_under_mpirun_and_slurm(shell, houses, start_cl
 
 @pytest.mark.slow
 @pytest.mark.parametrize("installed", ["git"], indirect=True)
-def test_an_install_from_git_trains_with_torch(shell, installed, tmp_path):
+def test_on_python_3_15_all_but_hdf5_and_crypt4gh_installs_and_runs(shell, installed, tmp_path):
+    import h5py
+    import pyarrow.parquet
+    from support.tiny_pretrained import save_model, texts
+
+    assert shell("python --version").startswith("Python 3.15.")
     assert Path(shell("python -c 'import hpctrain; print(hpctrain.__file__)'").strip()).is_relative_to(installed)
-    shell("hpctrain new job digits_cnn")
+    (tmp_path / "import_all.py").write_text(IMPORT_ALL)
+    without_extra = {"cupy", "cupy_backends", "lightning", "tensorflow", "torchmetrics"}
+    assert set(shell("python import_all.py").split()) <= {"h5py", "crypt4gh", *without_extra}
+
+    shell("hpctrain new job digits_cnn && hpctrain new task rain && hpctrain key new my.key")
     assert "memory" in shell("hpctrain plan digits_cnn.toml model.engine=torch --ranks 4")
     shell("mpirun -n 2 python -m hpctrain.train digits_cnn.toml model.engine=torch run.dir=run")
     assert (summary(tmp_path / "run")["status"], summary(tmp_path / "run")["world_size"]) == ("completed", 2)
     assert summary(tmp_path / "run")["final"]["test_accuracy"] > 0.97
+
+    pyarrow.parquet.write_table(pyarrow.table({"a": [0.0, 1.0] * 50, "label": [0, 1] * 50}), tmp_path / "rows.parquet")
+    save_model(tmp_path / "tiny", "gpt2")
+    (tmp_path / "texts.txt").write_text("\n".join(texts(40)))
+    jobs = [
+        "rain.toml run.dir=rain run.local_ranks=2 parallel.pipeline=2 checkpoint.key_file=my.key",
+        "data.source=parquet data.path=rows.parquet model.kind=mlp privacy.epsilon=8 data.normalize=none",
+        "task.kind=causal_lm model.pretrained=tiny model.lora.r=2 data.source=text data.path=texts.txt "
+        "data.context=8 training.batch_size=4",
+    ]
+    for job in jobs:
+        assert "completed: 2 of 2 steps" in shell(f"hpctrain train {job} training.max_steps=2"), job
+    assert "completed: 4 of 4" in shell(f"hpctrain train {jobs[0]} run.resume=auto training.max_steps=4")
+
+    with h5py.File(tmp_path / "rows.h5", "w") as file:
+        file["x"], file["y"] = [[0.0], [1.0]] * 50, [0, 1] * 50
+    refusal = shell("hpctrain train data.source=hdf5 data.path=rows.h5 model.kind=mlp 2>&1; test $? = 2")
+    assert "pip install h5py" in refusal

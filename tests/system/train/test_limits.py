@@ -112,6 +112,8 @@ NEEDS = {
     "training.micro_batches": "training.reproducible=true training.micro_batches={0}",
     "optimizer.lr_factors": 'optimizer.lr_factors={{"*"={0}}}',
     "schedule.step_size": "schedule.name=step schedule.step_size={0}",
+    "schedule.patience": "schedule.name=plateau schedule.patience={0}",
+    "parallel.trial_seconds": "parallel.strategy=auto parallel.trial_seconds={0}",
     "parallel.cut": "parallel.data=1 parallel.pipeline=0 parallel.cut=[{0}]",
     "parallel.num_servers": "parallel.strategy=parameter_server parallel.num_servers={0}",
     "parallel.max_staleness": "parallel.strategy=parameter_server parallel.consistency=bounded "
