@@ -274,4 +274,4 @@ def test_on_python_3_15_all_but_hdf5_and_crypt4gh_installs_and_runs(shell, insta
     with h5py.File(tmp_path / "rows.h5", "w") as file:
         file["x"], file["y"] = [[0.0], [1.0]] * 50, [0, 1] * 50
     refusal = shell("hpctrain train data.source=hdf5 data.path=rows.h5 model.kind=mlp 2>&1; test $? = 2")
-    assert "pip install h5py" in refusal
+    assert "needs h5py" in refusal
