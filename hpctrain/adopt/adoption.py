@@ -37,6 +37,7 @@ from hpctrain.launch.environment import given_settings, set_variables, thread_va
 from hpctrain.launch.preload import run_program
 from hpctrain.launch.user_script import BACKEND_MODULE, UserScript
 from hpctrain.launch.world import World
+from hpctrain.parallel.registry import is_synchronized
 from hpctrain.torch_support import patches
 
 _SECONDS_FOR_FIRST_STEP = 8.0  # of the other ranks, which have usually just exchanged their gradients
@@ -136,13 +137,15 @@ class Adoption:
             self._may_open_own_run = any(map(_names_a_run, modules)) if self._may_import_hpctrain else bool(modules)
         return not self._may_open_own_run
 
-    def _open_run_at_step(self) -> AdoptedRun | None:
+    def _open_run_at_step(self, optimizer: Any) -> AdoptedRun | None:
         """As `open_run`, unless some ranks make no step: they may be waiting for this rank, in a call of the script."""
         if self._run is None:
             if not (self._are_steps_counted and self._may_have_run()):
                 return None
             may_communicate = "mpi4py" in sys.modules or self._may_import_hpctrain
-            self._are_steps_counted = self._roll_call.attend(_SECONDS_FOR_FIRST_STEP if may_communicate else inf)
+            # All ranks step a distributed optimizer, but with local steps one of them may come much later.
+            may_hang = may_communicate and not is_synchronized(optimizer)
+            self._are_steps_counted = self._roll_call.attend(_SECONDS_FOR_FIRST_STEP if may_hang else inf)
             if not self._are_steps_counted:
                 if self._world.group.rank == 0:
                     say("hpctrain: not all ranks have called optimizer.step(), so no step is counted", file=sys.stderr)

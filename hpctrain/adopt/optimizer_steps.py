@@ -28,7 +28,7 @@ class OptimizerSteps:
 
     def __init__(
         self,
-        open_run: Callable[[], AdoptedRun | None],
+        open_run: Callable[[Any], AdoptedRun | None],
         loop: PlainLoop,
         on_first_update: Callable[[AdoptedRun], None],
     ) -> None:
@@ -48,13 +48,13 @@ class OptimizerSteps:
 
     def _before(self, optimizer: Any) -> None:
         self._is_updating = True
-        if self._num_steps and (run := self._open_run()):
+        if self._num_steps and (run := self._open_run(optimizer)):
             run.step_parts.before_update(optimizer)
 
     def _after(self, optimizer: Any) -> None:
         was_updating, self._is_updating = self._is_updating, False  # one step may call another
         self._loop.own_resume.stop_watching()
-        run = self._open_run()
+        run = self._open_run(optimizer)
         if run and not self._has_updated:
             self._has_updated = True
             self._on_first_update(run)

@@ -76,6 +76,21 @@ def test_a_slow_rank_is_named(launch, tmp_path, kind):
     assert all(float(row[part]) > 0 for part in ("data", "compute", "communication", "waiting"))
 
 
+def test_the_steps_count_if_one_rank_begins_its_local_steps_late(launch, tmp_path):
+    script = """
+import hpctrain
+hpctrain.init()
+model = torch.nn.Linear(3, 2)
+optimizer = torch.optim.SGD(model.parameters())
+hpctrain.distribute(model, optimizer, strategy="local_sgd", sync_every=4)
+time.sleep(0 if RANK else 10)
+for _ in range(1000):
+    model(torch.ones(2, 3)).sum().backward()
+    optimizer.step()
+"""
+    assert study(launch, tmp_path, script)["status"] == "completed"
+
+
 def test_ranks_may_make_different_steps(launch, tmp_path):
     row = study(launch, tmp_path, "loop(model, 11 if RANK else 1000)")
     assert (row["status"], row["compute"]) == ("completed", "")
