@@ -17,7 +17,7 @@ import sys
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -29,6 +29,7 @@ from hpctrain.launch.worker_import import keep_from_starting_mpi
 from hpctrain.resilience.stop_request import SIGNALS, StopRequest
 
 _SECONDS_TO_END = 0.5  # after `terminate`
+_OF_PROGRAMS = signal.SIGTERM, signal.SIGINT  # they keep ignoring the others, with which a job is asked to save
 _LOOK_SECONDS = 1.0  # between two looks of a worker at whether its parent is alive
 # A new Python gets the `sys.path` of its parent only later, and may not find this hpctrain without it.
 _FIRST_STATEMENTS = (
@@ -144,11 +145,13 @@ def _deliver(number: signal.Signals) -> None:
 @cache
 def _let_programs_be_terminated() -> None:
     """A program that the worker starts, such as ffmpeg, would inherit its mask, and ignore `Popen.terminate`."""
+    unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, _OF_PROGRAMS)
+    os.register_at_fork(after_in_child=unblock)  # a worker of this worker blocks them again
     init: Callable[..., None] = subprocess.Popen.__init__
 
     @wraps(init)
     def init_unblocked(*args: Any, **kwargs: Any) -> None:
-        with _mask(signal.SIG_UNBLOCK, [signal.SIGTERM, signal.SIGINT]):
+        with _mask(signal.SIG_UNBLOCK, _OF_PROGRAMS):
             init(*args, **kwargs)
 
     subprocess.Popen.__init__ = init_unblocked  # type: ignore[method-assign]
