@@ -134,8 +134,8 @@ class ResumedSamples(Service):
                 raise DataError(
                     f"the data are not those of the checkpoint ({digest.difference(gone[0])}), so the model could be "
                     "validated on samples that it has learned. If the data are split or drawn without a seed, give "
-                    "them one, and start again in another directory. If you have changed them on purpose, set "
-                    "data.changed=accept"
+                    "them one, and start again in another directory. If you have changed them on purpose, or the "
+                    "script computes them from a tracked value, set data.changed=accept"
                 )
             else:
                 differences.append(digest.difference(gone[0]))
