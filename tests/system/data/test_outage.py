@@ -23,6 +23,7 @@ Image = pytest.importorskip("PIL.Image")
 SECRET = "sEcReT"
 DOWN = (503, {"Retry-After": "7200"}, b"")  # no job waits for that long
 STEPS_PER_EPOCH = 4
+LATE_IMAGE = "train/cat/3.png"  # of the last batch: rank 1 may read the first before rank 0 has logged the start
 SETTINGS = (
     *("data.source=images", "data.normalize=none", "data.scale=255", "model.engine=numpy", "model.kind=mlp"),
     *("optimizer.name=adam", "training.epochs=3", "training.batch_size=4", "run.curves=false", "run.forecast=false"),
@@ -121,11 +122,11 @@ def results(run: Path) -> list[object]:
 def test_a_run_that_outages_interrupt_ends_as_an_undisturbed_one(
     store: Store, train_all: Callable, settings: str
 ) -> None:
-    store.fails("train/dog/5.png", 1, 503)
+    store.fails(LATE_IMAGE, 1, 503)
     summary = store.train(*settings.split(), "data.retries=1", code=75)
     assert summary["status"] == "preempted"
     assert 0 < summary["steps"] < 2 * STEPS_PER_EPOCH  # in the first epoch if both ranks read the image
-    assert "train/dog/5.png is not available: HTTP 503 Service Unavailable (2 requests" in summary["error"]
+    assert f"{LATE_IMAGE} is not available: HTTP 503 Service Unavailable (2 requests" in summary["error"]
     assert (store.run / "checkpoints" / f"step-{summary['steps']:08d}").is_dir()
     store.fails("test/dog/2.png", 0, DOWN)  # in an evaluation
     assert store.train(*settings.split(), code=75)["steps"] in (STEPS_PER_EPOCH, 2 * STEPS_PER_EPOCH)
@@ -146,7 +147,7 @@ def test_an_outage_in_the_last_evaluation_is_no_completion(store: Store, train_a
 
 @pytest.mark.slow
 def test_a_retry_is_no_stall(store: Store, train_all: Callable) -> None:
-    has_failed = store.fails("train/dog/5.png", 1, (429, {"Retry-After": "6"}, b""), once=True)
+    has_failed = store.fails(LATE_IMAGE, 1, (429, {"Retry-After": "6"}, b""), once=True)
     store.train("comm.stall_seconds=2", "comm.stall_action=stop")
     assert has_failed.is_set()
     assert "has waited" not in store.done.stderr
@@ -156,7 +157,7 @@ def test_a_retry_is_no_stall(store: Store, train_all: Callable) -> None:
 
 @pytest.mark.slow
 def test_a_stop_request_does_not_wait_for_a_retry(store: Store, start: Callable) -> None:
-    has_failed = store.fails("train/dog/5.png", 1, (503, {"Retry-After": "280"}, b""))
+    has_failed = store.fails(LATE_IMAGE, 1, (503, {"Retry-After": "280"}, b""))
     job = start(*store.command, "data.prefetch=0", ranks=2)
     assert has_failed.wait(60)
     job.process.send_signal(signal.SIGUSR1)
@@ -183,7 +184,7 @@ def test_starts_without_a_step_are_not_requeued_for_ever(store: Store, when: str
 
 @pytest.mark.slow
 def test_credentials_that_expire_cost_no_step(store: Store, train_all: Callable) -> None:
-    store.fails("train/dog/5.png", 1, 403)
+    store.fails(LATE_IMAGE, 1, 403)
     assert store.train(code=2)["status"] == "failed"
     assert store.done.stderr.count("The run is saved after step") == 1
     store.recovers()
@@ -195,7 +196,7 @@ def test_credentials_that_expire_cost_no_step(store: Store, train_all: Callable)
 @pytest.mark.parametrize("strategy", ["hogwild", "parameter_server parallel.consistency=bounded"])
 def test_ranks_that_do_not_step_together_lose_no_sample(store: Store, strategy: str) -> None:
     settings = f"parallel.strategy={strategy} optimizer.name=sgd".split()
-    store.fails("train/dog/5.png", 1, DOWN)
+    store.fails(LATE_IMAGE, 1, DOWN)
     assert STEPS_PER_EPOCH <= store.train(*settings, code=75, ranks=3)["steps"] < 2 * STEPS_PER_EPOCH
     store.fails("test/dog/2.png", 0, DOWN)
     assert store.train(*settings, code=75, ranks=3)["status"] == "preempted"
