@@ -52,6 +52,7 @@ STAND_INS = f"{ONE_THREAD} PYTHONPATH=" + shlex.quote(f"{EMULATOR.parent}:{EMULA
 OF_REAL_CUPY = [f"gpu/test_gpu_cupy_{name}.py" for name in ("kernels", "engine", "loop", "own_layers", "ranks")]
 
 SELECTION = "-p scripts.tiers.selection"
+THIRD = f"{SELECTION} --third-of-slow"
 QUICK = "-m 'not gpu and not slow'"
 IN_CORE = "-m 'not gpu and not slow and not outside_core' --no-skips"
 ON_GPUS = ("parallel/device", "parallel/habits/test_habits.py")
@@ -112,30 +113,30 @@ def feature_parts() -> Parts:
 
 
 def all_parts() -> Parts:
-    """`make test-all`: each test once, and not once for each tier that has it."""
+    """`make test-all`: every test, but only a third of the cases that the quick tiers leave out."""
     parts = {
-        "unit": [Command(f"{WITHOUT_ROOT}{UNIT} -m 'not older_torch' tests/unit")],
-        "mpi": [Command(f"{WITH_MPI} tests/parallel --share=both")],
+        "unit": [Command(f"{WITHOUT_ROOT}{UNIT} {THIRD} -m 'not older_torch' tests/unit")],
+        "mpi": [Command(f"{WITH_MPI} tests/parallel --share=release")],
         "without-mpi": [
-            Command(f"{WITHOUT_MPI} tests/parallel --share=both"),
+            Command(f"{WITHOUT_MPI} tests/parallel --share=release"),
             Command(f"{OVER_GLOO} -n 4 python {WORLDS} tests/parallel --share=quick"),
         ],
         "cupy": [Command(f"{REAL_CUPY} -m gpu -n 2 --dist loadfile {_paths(OF_REAL_CUPY)}")],
         "emulated": [
-            _emulated(f"{_paths(ON_GPUS)} --share=both"),
+            _emulated(f"{_paths(ON_GPUS)} --share=release"),
             _emulated("tests/parallel/device --share=quick", "CUDA_EMULATOR_BLOCKING=1"),
-            _with_older_torch(f"{STAND_INS} python -m pytest -rfEs {SLOWEST} -m gpu tests/gpu"),
+            _with_older_torch(f"{STAND_INS} python -m pytest -rfEs {SLOWEST} {THIRD} -m gpu tests/gpu"),
         ],
         "older-torch": [
-            _with_older_torch(f"{SYSTEM} -m older_torch tests/unit/train tests/system"),
-            _with_older_torch(f"{WITH_MPI} -m older_torch tests/parallel/architectures --share=both"),
+            _with_older_torch(f"{SYSTEM} {THIRD} -m older_torch tests/unit/train tests/system"),
+            _with_older_torch(f"{WITH_MPI} -m older_torch tests/parallel/architectures --share=release"),
         ],
     }
 
     # Each path belongs to the first part that names it.
     ignored = ""
     for name, paths in {**SYSTEM_PARTS, "system": "."}.items():
-        parts[name] = [Command(f"{SYSTEM} -m 'not older_torch' {_system_paths(paths.split())}{ignored}")]
+        parts[name] = [Command(f"{SYSTEM} {THIRD} -m 'not older_torch' {_system_paths(paths.split())}{ignored}")]
         ignored += "".join(f" --ignore=tests/system/{path}" for path in paths.split())
     return parts
 

@@ -34,7 +34,7 @@ import pytest
 from hypothesis import Phase, settings
 from pytest_mpi import MPIPlugin
 from support.torchscript import has_torchscript
-from support.worlds import LARGEST_WORLD, Case, Place, both_shares, core_share, further_share, quick_share
+from support.worlds import LARGEST_WORLD, Case, Place, both_shares, core_share, quick_share, release_share
 
 from hpctrain.launch.world import World, join
 
@@ -47,7 +47,7 @@ Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 
 IS_EMULATED = "cuda_emulator" in sys.modules  # by `-p cuda_emulator`
-SHARES = {"core": core_share, "quick": quick_share, "further": further_share, "both": both_shares}
+SHARES = {"core": core_share, "quick": quick_share, "release": release_share, "both": both_shares}
 IN_EVERY_WORLD = {
     f"test_{name}.py"
     for name in (

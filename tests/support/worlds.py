@@ -1,7 +1,7 @@
 """Which cases of a parallel test run in which worlds. All cases in all worlds would take most of a day.
 
-`make test` runs `core_share`, `make test-features` runs `quick_share`, and `make test-all` adds `further_share`. They
-choose by the names of the cases, so that all ranks and launches agree.
+`make test` runs `core_share`, `make test-features` runs `quick_share`, `make test-all` runs `release_share`, and
+`FEATURE=...` runs `both_shares`. They choose by the names of the cases, so that all ranks and launches agree.
 """
 
 from typing import NamedTuple
@@ -62,6 +62,15 @@ def core_share(cases, in_every_world):
 def both_shares(cases, in_every_world):
     """All that any tier runs."""
     return quick_share(cases, in_every_world) | further_share(cases, in_every_world)
+
+
+def release_share(cases, in_every_world):
+    """The quick share, and a third of the further one. So each test runs at least once."""
+    further = sorted(further_share(cases, in_every_world), key=lambda run: crc32(f"{run[1]} {run[0].name}".encode()))
+    has_slow = any(case.is_slow for case in cases)
+    # Of the runs of a quick test, a third and not more: most tests have only two further runs.
+    start = 0 if has_slow or not cases else cases[0].number % 3
+    return quick_share(cases, in_every_world) | set(further[start::3])
 
 
 def further_share(cases, in_every_world):

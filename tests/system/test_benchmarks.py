@@ -89,6 +89,7 @@ def test_every_benchmark_has_tiny_options(repository: Path) -> None:
     "name",
     [pytest.param(name, marks=[pytest.mark.older_torch] * (NEEDS.get(name) == "emulated_gpus")) for name in TINY],
 )
+@pytest.mark.every_case
 def test_it_runs_at_a_tiny_size(launch: Callable, request: pytest.FixtureRequest, tmp_path: Path, name: str) -> None:
     if name in NEEDS:
         request.getfixturevalue(NEEDS[name])

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -13,6 +15,7 @@ import pytest
 from scripts.tiers.__main__ import main
 from scripts.tiers.features import FEATURES, TESTS, all_files
 from scripts.tiers.parts import (
+    THIRD,
     Command,
     Parts,
     all_parts,
@@ -198,3 +201,24 @@ def test_a_part_fails_beyond_its_budget_of_launches(root: Path, capfd, budget: i
     line = shlex.join([sys.executable, "-m", "pytest", "-o", f"pythonpath={TESTS}"])
     assert run_parts({"part": [Command(line, most_launches=budget)]}, has_emulator=False) == code
     assert f"2 of {budget} launches" in capfd.readouterr().out
+
+
+def test_of_each_slow_test_a_third_of_the_cases_runs(root: Path) -> None:
+    (root / "code.py").unlink()  # it would hide the module of that name
+    (root / "test_it.py").write_text(
+        "import pytest\n"
+        "nine, slow = pytest.mark.parametrize('n', range(9)), pytest.mark.slow\n"
+        "@nine\ndef test_quick(n): pass\n"
+        "@nine\n@slow\ndef test_slow(n): pass\n"
+        "@slow\ndef test_single(): pass\n"
+        "@nine\n@slow\n@pytest.mark.every_case\ndef test_whole(n): pass\n"
+    )
+    command = [sys.executable, "-m", "pytest", *shlex.split(THIRD), "--collect-only", "-q"]
+    variables = {**os.environ, "PYTHONPATH": str(TESTS.parent)}
+    listed = subprocess.run(command, env=variables, capture_output=True, text=True, check=True).stdout
+    assert Counter(re.findall(r"(?m)^test_it.py::test_([a-z]+)", listed)) == {
+        "quick": 9,
+        "slow": 3,
+        "single": 1,
+        "whole": 9,
+    }

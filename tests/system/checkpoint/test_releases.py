@@ -56,6 +56,7 @@ def test_all_releases_have_runs() -> None:
 
 @pytest.mark.quick_cases(18)
 @pytest.mark.parametrize(("release", "name"), RUNS)
+@pytest.mark.every_case
 def test_a_run_continues_as_with_its_release(release: str, name: str, train_all: Callable, tmp_path: Path) -> None:
     """From another working directory, with nothing but its own record, first without a step."""
     run = copied(release, tmp_path) / f"run-{name}"
@@ -77,6 +78,17 @@ def test_a_script_continues_as_with_its_release(release: str, launch: Callable, 
     assert "after step 4" in done.stdout
     assert ("hpctrain 0.1.0 wrote the checkpoint" in done.stdout) == (release == THIRD)
     assert_same_weights(project / "loop", release, "loop")
+
+
+@pytest.mark.parametrize("release", IN_ORDER[9:])
+def test_a_script_in_its_second_fold_scores_both_as_with_its_release(
+    release: str, launch: Callable, tmp_path: Path
+) -> None:
+    project = copied(release, tmp_path)
+    done = launch("python", "-c", "import own_folds; own_folds.folds()", cwd=project, env={"PYTHONPATH": str(RELEASES)})
+    assert "after step 6" in done.stdout
+    expected = json.loads((stored_runs(release) / "continued/folds.json").read_text())
+    assert json.loads((project / "scores.json").read_text()) == pytest.approx(expected, rel=1e-9)
 
 
 @pytest.mark.parametrize(("release", "name"), [run for run in RUNS if run[1] in ("table", "netcdf", "parquet")])

@@ -78,6 +78,7 @@ def run_commands(launch: Callable, page: str, folder: Path, change: Callable[[st
 
 
 @pytest.mark.parametrize("page", OTHER_PAGES)
+@pytest.mark.every_case
 def test_the_commands_of_a_page_work(launch: Callable, tmp_path: Path, page: Path) -> None:
     assert run_commands(launch, page.read_text(), tmp_path)
 
