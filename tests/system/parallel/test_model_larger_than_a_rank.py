@@ -11,11 +11,10 @@ import pytest
 from safetensors import safe_open
 from support.tiny_pretrained import save_model, write_jsonl
 
-NAMES = "loop", "pretrained", "built-in"
-
 
 @pytest.mark.slow
-def test_results_are_those_of_one_process_without_a_limit(launch, repository, tmp_path):
+@pytest.mark.parametrize("name", ["loop", "pretrained", "built-in"])
+def test_results_are_those_of_one_process_without_a_limit(launch, repository, tmp_path, name):
     # glibc may reserve 64 MiB of addresses for a new thread, which the limit counts although they take no memory. So do
     # the stacks of torch's threads, whose number depends on the machine.
     env = {"PYTHONPATH": str(repository / "tests"), "MALLOC_ARENA_MAX": "1", "OMP_NUM_THREADS": "1"}
@@ -23,34 +22,35 @@ def test_results_are_those_of_one_process_without_a_limit(launch, repository, tm
     def run(action, ranks=0):
         launcher = ["-m", "hpctrain.local", "-n", str(ranks)] * bool(ranks)
         command = sys.executable, *launcher, str(repository / "tests/support/programs/limited_memory.py"), action
-        for name in NAMES:
-            done = launch(*command, name, cwd=tmp_path, env=env, timeout=900)
-            assert done.returncode == 0, done.stderr
+        done = launch(*command, name, cwd=tmp_path, env=env, timeout=900)
+        assert done.returncode == 0, done.stderr
 
-    def summary(folder, name):
+    def summary(folder):
         return json.loads((tmp_path / folder / f"large-{name}" / "summary.json").read_text())
 
-    save_model(tmp_path / "small", "llama")
-    save_model(tmp_path / "large", "llama", hidden_size=1024, intermediate_size=1024, num_hidden_layers=22)
-    write_jsonl(tmp_path / "texts.jsonl", [{"text": f"w{number} w1"} for number in range(20)])
+    if name == "pretrained":
+        save_model(tmp_path / "small", "llama")
+        save_model(tmp_path / "large", "llama", hidden_size=1024, intermediate_size=1024, num_hidden_layers=22)
+        write_jsonl(tmp_path / "texts.jsonl", [{"text": f"w{number} w1"} for number in range(20)])
     run("stop", 7)
-    assert [summary("sharded", name)["steps"] for name in NAMES] == [1, 1, 1]
+    assert summary("sharded")["steps"] == 1
     run("continue", 6)
     run("export")
     run("whole")
-    for name in NAMES:
-        found, wanted = summary("sharded", name), summary("whole", name)
-        assert (found["status"], found["steps"]) == ("completed", 2)
-        assert wanted["final"]
-        assert found["final"] == pytest.approx(wanted["final"], rel=1e-5)
-    for file in ("large-loop.safetensors", "large-pretrained.safetensors/model.safetensors"):
-        assert (tmp_path / file).stat().st_size > 512 * 2**20
-    digest = hashlib.sha256()
-    with safe_open(tmp_path / "large-built-in.safetensors", "np") as exported:
-        for name in sorted(exported.keys()):
-            values = exported.get_tensor(name)
-            digest.update(f"{name} {values.dtype} {values.shape}\n".encode() + values.tobytes())
-    assert digest.hexdigest() == summary("sharded", "built-in")["weights_sha256"]
+    found, wanted = summary("sharded"), summary("whole")
+    assert (found["status"], found["steps"]) == ("completed", 2)
+    assert wanted["final"]
+    assert found["final"] == pytest.approx(wanted["final"], rel=1e-5)
+    export = tmp_path / f"large-{name}.safetensors"
+    if name == "built-in":
+        digest = hashlib.sha256()
+        with safe_open(export, "np") as exported:
+            for weight in sorted(exported.keys()):
+                values = exported.get_tensor(weight)
+                digest.update(f"{weight} {values.dtype} {values.shape}\n".encode() + values.tobytes())
+        assert digest.hexdigest() == found["weights_sha256"]
+    else:
+        assert (export / "model.safetensors" if name == "pretrained" else export).stat().st_size > 512 * 2**20
     shutil.rmtree(tmp_path)
 
 
