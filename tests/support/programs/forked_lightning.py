@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 import time
+from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
 
@@ -33,6 +34,8 @@ def launch(log, folder, ranks, is_adopted, variables, words):
 
 
 modules = ["torch", "torch._dynamo", "lightning.pytorch", "pytorch_lightning", "omegaconf", "hpctrain.adopt.adoption"]
+modules += ["hpctrain.adopt.lightning_adapter", "hpctrain.checks.steps.trainer_checks"]
+modules += filter(find_spec, ["s3fs"])  # Lightning imports it for each logger, which takes a quarter of a launch
 assert preload_for_fork([*modules, *os.environ.get("MORE_MODULES", "").split()], 2, threads=1)
 gc.freeze()  # or each collection in a rank would copy all memory
 signal.signal(signal.SIGHUP, signal.SIG_DFL)  # a test sends it, and nohup has it ignored

@@ -54,7 +54,9 @@ def serve():
 
 os.environ.update(HF_HUB_OFFLINE="1", OMP_NUM_THREADS="1")
 preload_for_fork(["torch", "hpctrain.adopt.adoption"], 2, threads=1)
-for module in ("transformers.trainer", "transformers.models.bert.modeling_bert", "hpctrain.train.run"):
-    import_module(module)
+for module in ("trainer", "models.bert.modeling_bert", "models.llama.modeling_llama"):
+    import_module(f"transformers.{module}")
+for module in ("train.run", "adopt.transformers_trainer", "checks.steps.trainer_checks"):
+    import_module(f"hpctrain.{module}")
 gc.freeze()  # the Trainer collects garbage
 serve()

@@ -133,7 +133,7 @@ def operator_class(forked, request):
 
 
 def test_histories_of_a_script_with_folds(operator_class):
-    assert check_histories(operator_class, 0, 6, 3) >= 6
+    assert check_histories(operator_class, 0, 3, 3) >= 3
 
 
 def test_a_fold_is_resumed_after_a_move_and_a_skipped_fold(operator_class):

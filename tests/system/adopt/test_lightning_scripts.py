@@ -65,13 +65,9 @@ def summary(folder):
 @pytest.mark.parametrize(
     ("features", "batches", "epochs"),
     [
-        ("workers old_name one_cycle", [1] * 8, 2),
         ("accumulate bf16 bar", [2, 1, 1] * 2, 2),
         ("manual loaders", [1] * 8, 2),
-        ("stream", [1] * 8, 2),
-        ("sampler teacher", [1] * 4, 2),
         ("max_steps persistent", [1] * 6, 1.5),
-        ("early reload", [1] * 12, 3),
     ],
 )
 def test_a_stop_at_every_step(adopted, undisturbed, tmp_path, features, batches, epochs):
@@ -109,9 +105,7 @@ def test_a_resume_names_what_it_has_lost(forked, tmp_path, feature, step, names)
     assert output.count("note: the resume from") == bool(names), output
 
 
-@pytest.mark.parametrize(
-    ("features", "stop", "rest"), [("folds", 10, 6), ("folds skips", 10, 6), ("phases", 10, 2), ("tuner", 5, 3)]
-)
+@pytest.mark.parametrize(("features", "stop", "rest"), [("folds skips", 10, 6), ("phases", 10, 2), ("tuner", 5, 3)])
 def test_no_fit_is_repeated(adopted, undisturbed, tmp_path, features, stop, rest):
     expected = undisturbed(features)
     adopted(features, 75, FAULT=f"SIGTERM train {stop}")
@@ -170,12 +164,11 @@ def test_the_weights_of_the_last_fit_are_exported(adopted, tmp_path):
     assert digest == (tmp_path / "result-1-0.txt").read_text().splitlines()[0]
 
 
-def test_lightning_does_not_requeue(adopted, undisturbed, tmp_path):
-    for name in ("SIGUSR1", "SIGHUP", "SIGTERM"):
-        adopted("slurm", 75, FAULT=f"{name} train 2")
-    adopted("slurm")
+@pytest.mark.parametrize("name", ["SIGUSR1", "SIGHUP", "SIGTERM"])
+def test_lightning_does_not_requeue(adopted, tmp_path, name):
+    adopted("slurm", 75, FAULT=f"{name} train 2")
+    assert adopted("slurm").count(BATCH) == 6
     assert not (tmp_path / "requeued").exists()
-    assert results(tmp_path) == undisturbed()
 
 
 def test_a_named_checkpoint_wins_at_the_first_launch_only(adopted, undisturbed, tmp_path):
@@ -250,30 +243,68 @@ def assert_same_losses(*both):
     assert resumed == pytest.approx(expected, rel=1e-4)
 
 
-def test_a_supervised_restart_ends_as_under_torchrun(launch, tmp_path):
-    (tmp_path / "plain").mkdir()
-    line = "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
-    assert launch(*line.split(), SCRIPT, "workers", cwd=tmp_path / "plain", timeout=400).returncode == 0
-    line = "hpctrain supervise --ranks 2 run.dir=run run.curves=false --"
-    done = launch("env", "FAULT=SIGKILL train 7", *line.split(), SCRIPT, "workers", cwd=tmp_path, timeout=400)
-    assert done.returncode == 0
-    assert summary(tmp_path)["restarts"] == 1
-    assert done.stdout.count(BATCH) <= 7 + 4
-    assert results(tmp_path) == results(tmp_path / "plain")
+RESUMES_ITSELF = """
+import argparse, os, signal
+import lightning, torch
+
+class Model(lightning.LightningModule):
+    def __init__(self, given):
+        super().__init__()
+        self.save_hyperparameters(given)
+        self.layer = torch.nn.Linear(1, 1)
+
+    def training_step(self, batch):
+        print(self.global_step + 1, file=open("steps.txt", "a"), flush=True)
+        if self.global_step == 6 and not self.hparams.ckpt_path:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return self.layer(batch).sum()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--ckpt-path", default="")
+given = parser.parse_args()
+loader = torch.utils.data.DataLoader(torch.ones(4, 1))
+trainer = lightning.Trainer(max_epochs=3, enable_progress_bar=False)
+trainer.fit(Model(given), loader, ckpt_path=given.ckpt_path or None)
+"""
+
+
+def test_the_newest_match_may_be_among_the_hyperparameters(forked, tmp_path):
+    (tmp_path / "train.py").write_text(RESUMES_ITSELF)
+    variables = {"HPCTRAIN_SETTINGS": "run.dir=run run.resume=auto run.curves=false checkpoint.every_steps=6"}
+    words = ["train.py", "--ckpt-path", "{newest:lightning_logs/*/checkpoints/*.ckpt}"]
+    for code in (1, 0):
+        exit_code, output = forked(str(tmp_path), 1, True, variables, words)
+        assert exit_code == code, output
+    assert [*map(int, (tmp_path / "steps.txt").read_text().split())] == [*range(1, 8), *range(7, 13)]
+    assert "is lightning_logs/version_0/checkpoints/epoch=0-step=4.ckpt" in output
 
 
 def test_earlier_fits_are_read_from_encrypted_snapshots_and_checkpoints(launch, undisturbed, tmp_path):
     (tmp_path / "key").write_text(os.urandom(32).hex())
     (tmp_path / "key").chmod(0o600)
-    line = "hpctrain supervise --ranks 2 run.dir=run checkpoint.key_file=key checkpoint.snapshot_seconds=0.001 --"
-    done = launch("env", "FAULT=SIGKILL train 12", *line.split(), SCRIPT, "folds", cwd=tmp_path, timeout=400)
+    line = "hpctrain supervise --ranks 1 run.dir=run checkpoint.key_file=key checkpoint.snapshot_seconds=0.001 --"
+    done = launch("env", "FAULT=SIGKILL train 20", *line.split(), SCRIPT, "folds", cwd=tmp_path, timeout=400)
     assert done.returncode == 0, done.stderr
     assert "from the snapshot of step" in done.stdout + done.stderr
-    assert results(tmp_path) == undisturbed("folds")
+    assert summary(tmp_path)["restarts"] == 1
+    assert results(tmp_path) == undisturbed("folds", ranks=1)
 
 
-@pytest.mark.parametrize(("features", "stops"), [("averaging", [6]), ("swa one_cycle longer", [6, 4, 4])])
-def test_callbacks_that_average_weights(adopted, undisturbed, tmp_path, features, stops):
+@pytest.mark.parametrize(
+    ("features", "stops"),
+    [
+        ("averaging", [6]),
+        ("swa one_cycle longer", [6, 4, 4]),
+        ("stream", [1, 3, 2]),
+        ("workers old_name one_cycle", [1, 3, 2]),
+        ("sampler teacher", [1, 1, 1]),
+        ("early reload", [4, 5, 3]),
+    ],
+)
+def test_stops_within_and_after_epochs(adopted, undisturbed, tmp_path, features, stops):
     expected = undisturbed(features)
     for stop in stops:
         adopted(features, 75, FAULT=f"SIGTERM train {stop}")

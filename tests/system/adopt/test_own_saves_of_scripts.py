@@ -208,42 +208,6 @@ def test_a_stop_in_the_set_up_ends_the_script_at_once(supervise):
     assert (done.returncode, "goes on" in done.stdout) == (75, False)
 
 
-WITH_LIGHTNING = """
-import argparse, os, signal
-import lightning, torch
-
-class Model(lightning.LightningModule):
-    def __init__(self, given):
-        super().__init__()
-        self.save_hyperparameters(given)
-        self.layer = torch.nn.Linear(1, 1)
-
-    def training_step(self, batch):
-        print(self.global_step + 1, file=open("steps.txt", "a"), flush=True)
-        if self.global_step == 6 and not self.hparams.ckpt_path:
-            os.kill(os.getpid(), signal.SIGKILL)
-        return self.layer(batch).sum()
-
-    def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters(), 0.1)
-
-parser = argparse.ArgumentParser()
-parser.add_argument("--ckpt-path", default="")
-given = parser.parse_args()
-loader = torch.utils.data.DataLoader(torch.ones(4, 1))
-trainer = lightning.Trainer(max_epochs=3, enable_progress_bar=False)
-trainer.fit(Model(given), loader, ckpt_path=given.ckpt_path or None)
-"""
-
-
-@slow
-def test_lightning_may_keep_the_match_among_its_hyperparameters(supervise, tmp_path):
-    arguments = "--ckpt-path {newest:lightning_logs/*/checkpoints/*.ckpt}"
-    done = supervise(WITH_LIGHTNING, arguments, "checkpoint.every_steps=6").finish(SECONDS)
-    assert (done.returncode, steps_in(tmp_path)) == (0, [*range(1, 8), *range(7, 13)])
-    assert "is lightning_logs/version_0/checkpoints/epoch=0-step=4.ckpt" in done.stderr
-
-
 @slow
 def test_the_example_of_the_manual_resumes(start, repository, tmp_path):
     shutil.copy(repository / "tests/support/programs/own_saves.py", tmp_path / "train.py")

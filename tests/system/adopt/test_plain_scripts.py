@@ -15,8 +15,8 @@ slow = pytest.mark.slow
 def supervise(start, repository, tmp_path):
     shutil.copy(repository / "tests/support/programs/torchrun_loop.py", tmp_path / "loop.py")
 
-    def supervise(arguments, options="", program="loop.py"):
-        line = f"hpctrain supervise --ranks 2 {options} run.dir=run run.curves=false -- {program} {arguments}"
+    def supervise(arguments, options="", program="loop.py", ranks=2):
+        line = f"hpctrain supervise --ranks {ranks} {options} run.dir=run run.curves=false -- {program} {arguments}"
         return start(*line.split(), cwd=tmp_path)
 
     return supervise
@@ -24,6 +24,20 @@ def supervise(start, repository, tmp_path):
 
 def summary(folder):
     return json.loads((folder / "run" / "summary.json").read_text())
+
+
+def weights_alone():
+    """Those of the loop, if one process has the samples of both ranks."""
+    import torch
+
+    torch.manual_seed(0)
+    model = torch.nn.Linear(2, 1)
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    for done in range(12):
+        optimizer.zero_grad()
+        model(torch.tensor([[done % 3, 1.0], [done % 3, 2.0]])).square().mean().backward()
+        optimizer.step()
+    return model.weight[0].tolist()
 
 
 @pytest.mark.parametrize("program", ["-m loop", pytest.param("./command", marks=slow)])
@@ -47,24 +61,17 @@ def test_a_restart_names_the_rank_that_failed_first(supervise, tmp_path, fault, 
     result = summary(tmp_path)
     assert (result["steps"], result["restarts"], result["lost_steps"]) == (12, 1, 1)
     assert result["restart_causes"][0].startswith(cause)
+    assert json.loads((tmp_path / "work" / "result.txt").read_text())[0] == pytest.approx(weights_alone(), rel=1e-5)
 
 
 @slow
-def test_restarts_go_on_while_it_gets_further_and_end_with_the_weights_of_torchrun(supervise, launch, tmp_path):
-    assert supervise("--steps 25 --optimizer SGD --fault kill --faults 4").finish(SECONDS).returncode == 0
-    assert summary(tmp_path)["restarts"] == 4
-    restarted = (tmp_path / "work").rename(tmp_path / "restarted")
-    line = "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 loop.py --steps 25 --optimizer SGD"
-    assert launch(*line.split(), cwd=tmp_path, timeout=SECONDS).returncode == 0
-    assert (restarted / "result.txt").read_text() == (tmp_path / "work" / "result.txt").read_text()
-
-
-@slow
-def test_a_script_that_begins_again_is_given_up(supervise):
-    done = supervise("--fault raise --faults 99 --forgets").finish(SECONDS)
-    assert done.returncode == 1
-    assert "3 starts without progress" in done.stderr
-    assert "seems to have begun again" in done.stdout
+@pytest.mark.parametrize("forgets", [False, True])
+def test_restarts_go_on_unless_the_script_begins_again(supervise, tmp_path, forgets):
+    arguments = f"--steps 25 --optimizer SGD --fault kill --faults 4 --rank 0 {'--forgets' * forgets}"
+    done = supervise(arguments, ranks=1).finish(SECONDS)
+    assert done.returncode == int(forgets)
+    assert ("3 starts without progress" in done.stderr) == ("seems to have begun again" in done.stdout) == forgets
+    assert forgets or summary(tmp_path)["restarts"] == 4
 
 
 @slow
@@ -72,11 +79,11 @@ def test_a_script_that_begins_again_is_given_up(supervise):
     ("fault", "shown"), [("hang", "rank 1: in read_from_dead_disk"), ("freeze --rank 0", "rank 0: silent")]
 )
 def test_a_stall_is_reported_with_each_stack(supervise, tmp_path, fault, shown):
-    done = supervise(f"--fault {fault}", "comm.stall_seconds=5").finish(SECONDS)
-    assert done.returncode == 0
+    done = supervise(f"--fault {fault}", "--restarts 0 comm.stall_seconds=5").finish(SECONDS)
+    assert done.returncode == 1
     assert shown in done.stderr
     assert "backward" in done.stderr
-    assert summary(tmp_path)["restart_causes"][0].startswith("stall")
+    assert "stall" in summary(tmp_path)["error"]
 
 
 @slow
@@ -101,9 +108,7 @@ def test_bad_input_is_not_retried(supervise, arguments, options, message):
     assert "restart" not in done.stderr
 
 
-@slow
-def test_ranks_may_make_different_steps_with_any_optimizers(supervise, tmp_path):
-    (tmp_path / "loop.py").write_text("""
+ANY_OPTIMIZERS = """
 import os, torch
 class Own(torch.optim.SGD):
     def step(self):
@@ -117,9 +122,29 @@ if os.environ["RANK"] == "0":
         second.step()
     for _ in range(4):
         compiled()
-""")
-    assert supervise("", "--restarts 0").finish(SECONDS).returncode == 0
-    assert summary(tmp_path)["steps"] == 7
+"""
+PARAMETER_SERVER = """
+import torch
+from mpi4py import MPI
+
+comm, weights = MPI.COMM_WORLD, torch.zeros(1, requires_grad=True)
+optimizer = torch.optim.SGD([weights], lr=1.0)
+for _ in range(3):
+    weights.grad = torch.tensor([comm.allreduce(-1.0)])
+    if comm.rank == 0:
+        optimizer.step()
+    comm.Bcast(weights.detach().numpy())
+print("weight", weights.item())
+"""
+
+
+@slow
+@pytest.mark.parametrize("is_server", [False, True])
+def test_ranks_may_make_different_steps(supervise, tmp_path, is_server):
+    (tmp_path / "loop.py").write_text(PARAMETER_SERVER if is_server else ANY_OPTIMIZERS)
+    done = supervise("", "--restarts 0").finish(SECONDS)
+    assert done.returncode == 0
+    assert done.stdout.count("weight 6.0") == 2 if is_server else summary(tmp_path)["steps"] == 7
 
 
 def test_a_script_that_imports_its_run_in_a_hidden_way_keeps_it(supervise, tmp_path):

@@ -185,7 +185,8 @@ def test_a_real_save_is_put_back(rehearse, tmp_path):
     assert (tmp_path / "out/last.pt").read_text() == "a week of work"
 
 
-def test_the_argument_to_add_is_named_and_takes_only_the_newest_save_of_the_same_run(rehearse, tmp_path):
+@pytest.mark.parametrize("is_given", [False, True])
+def test_the_argument_to_add_is_named_and_takes_only_the_newest_save_of_the_same_run(rehearse, tmp_path, is_given):
     parser = "import argparse; parser = argparse.ArgumentParser(); parser.add_argument('--resume', default='')"
     edits = {
         'start, path = 0, "out/last.pt"': f"{parser}\nstart, path = 0, parser.parse_args().resume",
@@ -196,10 +197,7 @@ def test_the_argument_to_add_is_named_and_takes_only_the_newest_save_of_the_same
     real.parent.mkdir()
     real.write_text("a week of work")
     argument = "--resume={newest:out/step_*.pt}"
-    code, report = rehearse(tmp_path)
-    assert code == 1
-    assert argument in report
-    code, report = rehearse(tmp_path, argument)
-    assert code == 0, report
-    assert "bit for bit; stopped at step 5, goes on after step 4" in report
+    code, report = rehearse(tmp_path, *[argument] * is_given)
+    assert code == (0 if is_given else 1), report
+    assert ("bit for bit; stopped at step 5, goes on after step 4" if is_given else argument) in report
     assert [*real.parent.iterdir()] == [real]

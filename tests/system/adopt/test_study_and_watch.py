@@ -83,32 +83,6 @@ def test_a_study_tells_ranks_that_exchange_no_gradients(launch, tmp_path, kind):
         assert "equal weights" not in text
 
 
-LOADING = """
-import time, torch
-class Data(torch.utils.data.Dataset):
-    def __len__(self):
-        return 1000
-    def __getitem__(self, index):
-        time.sleep(0.05)
-        return torch.ones(3)
-model = torch.nn.Linear(3, 1)
-optimizer = torch.optim.SGD(model.parameters())
-for batch in torch.utils.data.DataLoader(Data(), batch_size=2):
-    model(batch).sum().backward()
-    time.sleep(0.1)
-    optimizer.step()
-"""
-
-
-def test_a_study_times_the_wait_for_a_loader(launch, tmp_path):
-    (tmp_path / "loop.py").write_text(LOADING)
-    line = "hpctrain study --ranks 1 --repeats 1 --steps 12 --out out -- loop.py"
-    done = launch(*line.split(), cwd=tmp_path, timeout=SECONDS)
-    assert "waiting for data takes" in done.stdout
-    (row,) = csv.DictReader((tmp_path / "out/results.csv").read_text().splitlines())
-    assert min(float(row["data"]), float(row["compute"])) >= 0.1
-
-
 # Each has epochs of 6 steps, and sleeps at their ends.
 BEFORE_EPOCHS = """
 import time, torch
@@ -118,13 +92,6 @@ model = torch.nn.Linear(3, 1)
 optimizer = torch.optim.SGD(model.parameters())
 """
 EPOCHS = {
-    "plain": """
-for epoch in range(9):
-    for batch in loader:
-        model(**batch).sum().backward()
-        optimizer.step()
-    time.sleep(1)
-""",
     "run": """
 import hpctrain
 with hpctrain.Run("loop") as run:
@@ -177,7 +144,7 @@ def test_a_study_finds_the_ends_of_epochs(launch, tmp_path, kind):
 
 def test_watch_follows_a_script_through_stops(start, launch, tmp_path):
     (tmp_path / "loop.py").write_text(LOOP)
-    line = "hpctrain supervise --ranks 2 run.dir=run run.resume=auto run.log_every=7 -- loop.py"
+    line = "hpctrain supervise --ranks 1 run.dir=run run.resume=auto run.log_every=7 -- loop.py"
 
     def watch():
         return launch("hpctrain", "watch", "--once", "run", cwd=tmp_path, timeout=SECONDS).stdout

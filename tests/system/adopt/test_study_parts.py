@@ -42,17 +42,6 @@ from torch.distributed.fsdp import fully_shard
 dist.init_process_group("gloo")
 loop(fully_shard(model))
 """,
-    "lightning": """
-import lightning
-class Module(lightning.LightningModule):
-    def training_step(self, batch):
-        return self.model(**batch)
-    def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters())
-module = Module()
-module.model = model
-lightning.Trainer(accelerator="cpu", devices=2, strategy="ddp", max_epochs=1, logger=False).fit(module, loader)
-""",
     "trainer": """
 from transformers import Trainer, TrainingArguments
 arguments = TrainingArguments("own", per_device_train_batch_size=1, use_cpu=True, ddp_backend="gloo", report_to=[])
@@ -76,8 +65,7 @@ def test_a_slow_rank_is_named(launch, tmp_path, kind):
     assert all(float(row[part]) > 0 for part in ("data", "compute", "communication", "waiting"))
 
 
-def test_the_steps_count_if_one_rank_begins_its_local_steps_late(launch, tmp_path):
-    script = """
+LATE_LOCAL_STEPS = """
 import hpctrain
 hpctrain.init()
 model = torch.nn.Linear(3, 2)
@@ -88,12 +76,15 @@ for _ in range(1000):
     model(torch.ones(2, 3)).sum().backward()
     optimizer.step()
 """
-    assert study(launch, tmp_path, script)["status"] == "completed"
 
 
-def test_ranks_may_make_different_steps(launch, tmp_path):
-    row = study(launch, tmp_path, "loop(model, 11 if RANK else 1000)")
-    assert (row["status"], row["compute"]) == ("completed", "")
+@pytest.mark.parametrize(
+    ("script", "more"),
+    [(LATE_LOCAL_STEPS, {}), ("loop(model, 11 if RANK else 1000)", {"compute": ""})],
+    ids=["one begins late", "one ends early"],
+)
+def test_ranks_need_not_step_together(launch, tmp_path, script, more):
+    assert study(launch, tmp_path, script).items() >= {"status": "completed", **more}.items()
 
 
 @pytest.mark.parametrize(

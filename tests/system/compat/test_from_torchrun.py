@@ -28,17 +28,16 @@ def test_the_page_shows_the_loop_as_it_is(theirs: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_loop_under_torchrun(launch: Callable, repository: Path, theirs: Path) -> None:
-    """The script for mpirun goes on to run there."""
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_the_loop_under_torchrun(launch: Callable, repository: Path, theirs: Path, is_changed: bool) -> None:
+    """The script for mpirun goes on to run there. test_from_others.py compares it with the plain loop under mpirun."""
     env = {"PYTHONPATH": str(repository), "GLOO_SOCKET_IFNAME": "lo"}
     torchrun = "python", "-m", "torch.distributed.run", "--nproc-per-node", "2"
-    loop = "examples/torch_distributed_loop.py"
     printed = [
-        launch(*torchrun, str(theirs), env=env, timeout=120),
-        launch(*torchrun, loop, env=env, timeout=120),
-        launch("python", loop, ranks=2, env=env, timeout=120),
+        launch(*torchrun, "examples/torch_distributed_loop.py" if is_changed else str(theirs), env=env, timeout=120),
+        launch("python", "examples/plain_loop.py", env=env, timeout=120),
     ]
-    assert [done.returncode for done in printed] == [0, 0, 0]
+    assert [done.returncode for done in printed] == [0, 0]
     losses = [float(re.findall(r"test loss ([\d.]+)", done.stdout)[0]) for done in printed]
     assert max(losses) - min(losses) < 1e-5 * losses[0]
 

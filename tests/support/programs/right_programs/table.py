@@ -442,9 +442,14 @@ def log_weights(model):
 
 
 def train_each(train, folder, rank, part=slice(None)):
-    """Call `train` with the parts and a run directory of each program. `folder` gets the logs."""
+    """Call `train` with the parts and a run directory of each program. `folder` gets the logs.
+
+    With ONLY_SEEDED_BY_RUN in the environment, the other programs are left out.
+    """
     os.environ["PROGRAM_RANK"] = str(rank)
     for name, program in [*PROGRAMS.items()][part]:
+        if "ONLY_SEEDED_BY_RUN" in os.environ and not program.is_seeded_by_run:
+            continue
         gc.freeze()  # each fit collects garbage, and would search all modules
         os.environ["CALL_LOG"] = f"{folder}/{name}.rank-{rank}"
         train(Parts(program), f"{folder}/runs/{name}")
