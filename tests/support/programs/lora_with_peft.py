@@ -1,10 +1,14 @@
-"""Tunes models of transformers with LoRA of peft, with `tensor=2` and alone. Prints the differences, as JSON."""
+"""Tunes models of transformers with LoRA of peft, with `tensor=2` and alone: `lora_with_peft.py FOLDER MODEL ...`.
+
+The differences are written to FOLDER/differences.json.
+"""
 
 from __future__ import annotations
 
 import json
 import sys
 from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -78,11 +82,12 @@ def differences(base: torch.nn.Module, folder: Path, placements: Any = None, **l
 
 
 world, root = hpctrain.init(), Path(sys.argv[1])
-results = {
-    "wide": differences(llama(256), root / "wide"),
-    "all": differences(llama(), root / "all", target_modules="all-linear", lora_dropout=0.2, modules_to_save=["norm"]),
-    "tied": differences(llama(tie_word_embeddings=True), root / "tied", modules_to_save=["lm_head", "embed_tokens"]),
-    "gpt2": differences(gpt2(), root / "gpt2", OF_GPT2, target_modules="all-linear", lora_dropout=0.1),
+cases = {
+    "wide": (partial(llama, 256), {}),
+    "all": (llama, {"target_modules": "all-linear", "lora_dropout": 0.2, "modules_to_save": ["norm"]}),
+    "tied": (partial(llama, tie_word_embeddings=True), {"modules_to_save": ["lm_head", "embed_tokens"]}),
+    "gpt2": (gpt2, {"placements": OF_GPT2, "target_modules": "all-linear", "lora_dropout": 0.1}),
 }
+results = {name: differences(make(), root / name, **how) for name, (make, how) in cases.items() if name in sys.argv[2:]}
 if world.rank == 0:
     (root / "differences.json").write_text(json.dumps(results))

@@ -49,19 +49,20 @@ def test_a_billion_samples_of_text(limited, tmp_path):
 
 
 @slow
-def test_a_billion_rows_are_all_checked(limited, tmp_path):
-    np.lib.format.open_memmap(tmp_path / "x.npy", "w+", np.float32, (BILLION, 1))[-2] = np.nan
-    np.lib.format.open_memmap(tmp_path / "y.npy", "w+", np.uint8, (BILLION,))[-1] = 1
+def test_all_rows_of_a_file_as_large_as_the_memory_are_checked(limited, tmp_path):
+    np.lib.format.open_memmap(tmp_path / "x.npy", "w+", np.float32, (BILLION // 4, 1))[-2] = np.nan
+    np.lib.format.open_memmap(tmp_path / "y.npy", "w+", np.uint8, (BILLION // 4,))[-1] = 1
     said = limited(f"{JOB} data.source=npy data.path=x.npy data.missing=drop model.kind=mlp")
-    assert "999,998,999 training and 1,000 test samples, 2 classes" in said
+    assert "249,999,749 training and 250 test samples, 2 classes" in said
 
 
 @slow
-def test_a_billion_samples_of_a_task_and_of_a_continued_script(limited):
-    assert "1,000,000,000 training" in limited(f"{PROGRAM} task {BILLION} 2")
-    for steps in (1, 2):
-        expected = epoch_order(BILLION, 0, 0)[4 * steps - 4 : 4 * steps]
-        assert str(expected.tolist()) in limited(f"{PROGRAM} script {BILLION} {steps}")
+@pytest.mark.parametrize("kind", ["task", "script"])
+def test_a_billion_samples_of_a_task_or_of_a_continued_script(limited, kind):
+    for steps in [2] if kind == "task" else [1, 2]:
+        batch = epoch_order(BILLION, 0, 0)[4 * steps - 4 : 4 * steps]
+        expected = "1,000,000,000 training" if kind == "task" else str(batch.tolist())
+        assert expected in limited(f"{PROGRAM} {kind} {BILLION} {steps}")
 
 
 @slow

@@ -47,16 +47,17 @@ def memory(start: Callable, tmp_path: Path) -> Callable[..., float]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("engine", ["numpy", pytest.param("torch", marks=pytest.mark.slow)])
-def test_what_ranks_share_they_hold_once(memory: Callable[..., float], engine: str) -> None:
+@pytest.mark.parametrize(
+    ("engine", "shards"),
+    [("numpy", ["optimizer", "gradients"]), ("torch", ["optimizer"]), ("torch", ["gradients"])],
+    ids=["numpy", "torch-optimizer", "torch-gradients"],
+)
+def test_what_ranks_share_they_hold_once(memory: Callable[..., float], engine: str, shards: list[str]) -> None:
     """Of two ranks each holds half of the weights and of both moments of Adam; sharded, half of the gradients too."""
-    replicated, shared, sharded = (
-        memory(f"model.engine={engine}", setting)
-        for setting in ("parallel.gradient_sync=replicated", "parallel.shard=optimizer", "parallel.shard=gradients")
-    )
-    print(f"MB a rank: replicated {replicated / 1e6:.1f}, shared {shared / 1e6:.1f}, sharded {sharded / 1e6:.1f}")
-    assert replicated - shared > 0.8 * 3 * LAYERS / RANKS
-    assert replicated - sharded > 0.8 * 4 * LAYERS / RANKS
+    replicated = memory(f"model.engine={engine}", "parallel.gradient_sync=replicated")
+    for shard in shards:
+        saved = replicated - memory(f"model.engine={engine}", f"parallel.shard={shard}")
+        assert saved > 0.8 * {"optimizer": 3, "gradients": 4}[shard] * LAYERS / RANKS, shard
 
 
 @pytest.mark.parametrize("mesh", [{"tensor": 4}, {"pipeline": 4}], ids=str)

@@ -31,9 +31,8 @@ REACHED = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("job", REACHED)
-def test_the_job_reaches_what_it_says(launch: Callable, repository: Path, tmp_path: Path, job: str) -> None:
-    command = ("python", "-m", "hpctrain.train", f"jobs/{job}.toml", f"run.dir={tmp_path}", "run.curves=false")
-    assert launch(*command, ranks=2, timeout=1800).returncode == 0
+def test_the_job_reaches_what_it_says(train_all: Callable, tmp_path: Path, job: str) -> None:
+    train_all([[f"jobs/{job}.toml", f"run.dir={tmp_path}"]], ranks=2, timeout=1800)
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert not warning_ids(summary), summary["notes"]
     final = summary["final"]

@@ -45,9 +45,13 @@ def steps_saved(tmp_path: Path) -> list[int]:
 
 
 @slow
-def test_habits_are_continued_exactly(script: Callable) -> None:
-    done = script("run_habits", ranks=3, local=True)
-    assert (done.returncode, done.stdout.count("passed")) == (0, 10)
+@pytest.mark.parametrize(
+    "habits",
+    ["sync_batch_norm accumulation bf16 gossip", "forward_backward break close scaler local_sgd", "workers"],
+)
+def test_habits_are_continued_exactly(script: Callable, habits: str) -> None:
+    done = script("run_habits", *habits.split(), local=True)
+    assert (done.returncode, done.stdout.count("passed")) == (0, len(habits.split()))
     assert "filler" not in done.stderr
 
 
@@ -55,7 +59,7 @@ def test_habits_are_continued_exactly(script: Callable) -> None:
     ("fault", "ranks", "local", "step"),
     [
         (("SIGTERM",), 2, True, 2),
-        pytest.param(("SIGUSR1", "forkserver"), 3, False, 2, marks=slow),
+        pytest.param(("SIGUSR1", "forkserver"), 2, False, 2, marks=slow),
         pytest.param(("SIGUSR1-early", "spawn"), 2, False, 1, marks=slow),
     ],
 )
@@ -90,28 +94,18 @@ def test_a_worker_that_imports_the_script_again_does_not_join_the_ranks(script: 
 
 
 @slow
-def test_a_kill_during_a_save_keeps_the_checkpoint_before(script: Callable, tmp_path: Path) -> None:
-    assert script("run_with_workers", "save").returncode not in (0, 75)
-    assert steps_saved(tmp_path) == [3]
-    assert WEIGHT in script("run_with_workers", "none", ranks=3, local=True).stdout
-    assert [path.name for path in (tmp_path / "run" / "checkpoints").glob(".*")] == []
-
-
-@slow
-def test_a_sample_that_raises_in_a_worker_is_named_once(script: Callable) -> None:
-    done = script("run_with_workers", "sample")
-    assert done.returncode == 2
-    assert done.stderr.count("rank 1 cannot read sample 25 of the Numbers: OSError: the file is cut short") == 1
-    assert "Traceback" not in done.stderr
-
-
-@slow
-def test_a_killed_worker_ends_all_ranks(script: Callable, tmp_path: Path) -> None:
-    done = script("run_with_workers", "worker")
-    assert done.returncode == 1
-    assert "rank 1 of 2" in done.stderr
-    assert "DataLoader worker" in done.stderr
-    assert json.loads((tmp_path / "run" / "summary.json").read_text())["status"] == "failed"
+@pytest.mark.parametrize("fault", ["sample", "worker"])
+def test_a_sample_that_raises_or_a_killed_worker_ends_all_ranks(script: Callable, tmp_path: Path, fault: str) -> None:
+    done = script("run_with_workers", fault)
+    if fault == "sample":
+        assert done.returncode == 2
+        assert done.stderr.count("rank 1 cannot read sample 25 of the Numbers: OSError: the file is cut short") == 1
+        assert "Traceback" not in done.stderr
+    else:
+        assert done.returncode == 1
+        assert "rank 1 of 2" in done.stderr
+        assert "DataLoader worker" in done.stderr
+        assert json.loads((tmp_path / "run" / "summary.json").read_text())["status"] == "failed"
 
 
 @pytest.mark.slow

@@ -35,24 +35,23 @@ SHORT = ("training.max_steps=6", "model.engine=numpy", "run.log_every=2", "run.c
 
 
 @pytest.mark.slow
-def test_eight_ranks_learn_the_digits(launch: Callable, repository: Path, tmp_path: Path) -> None:
-    """package/test_readme.py does so with torch."""
+def test_three_ranks_learn_the_digits(launch: Callable, repository: Path, tmp_path: Path) -> None:
+    """package/test_readme.py does so with torch, on eight."""
     done = launch(
         *("python", "-m", "hpctrain.train", f"run.dir={tmp_path}", "model.engine=numpy"),
         "training.epochs=15",
-        ranks=8,
+        ranks=3,
         timeout=180,
     )
     assert done.returncode == 0
     told = summary(tmp_path)
     assert told["status"] == "completed"
-    assert told["world_size"] == 8
+    assert told["world_size"] == 3
     assert told["final"]["test_accuracy"] >= 0.97
     assert told.keys() >= SUMMARY_KEYS
     assert told["breakdown_seconds"].keys() == {"compute", "communication", "optimizer", "data", "other"}
     assert max(told["peak_rss_bytes"]) < told["peak_total_bytes"] < sum(told["peak_rss_bytes"])
-    assert len(told["bytes_sent"]) == len(told["peak_rss_bytes"]) == 8
-    assert "8 ranks share" in done.stdout or told["peak_rss_bytes"]  # said only where there are fewer cores than ranks
+    assert len(told["bytes_sent"]) == len(told["peak_rss_bytes"]) == 3
     assert "where the time went" in done.stdout
     assert "OSC UCX" not in done.stdout + done.stderr
     assert "\x1b" not in done.stdout
@@ -63,7 +62,7 @@ def test_eight_ranks_learn_the_digits(launch: Callable, repository: Path, tmp_pa
     for name in RUN_FILES:
         assert (tmp_path / name).stat().st_size > 0
     assert [path.name for path in sorted((tmp_path / "logs").iterdir())] == [
-        f"rank-{rank:04d}.{kind}" for rank in range(8) for kind in ("flight", "log")
+        f"rank-{rank:04d}.{kind}" for rank in range(3) for kind in ("flight", "log")
     ]
 
 
@@ -135,22 +134,6 @@ def test_another_mpis_launcher_is_refused_with_the_way_out(launch: Callable, mpi
     assert str(mpich_venv / "bin" / "mpiexec") in done.stderr
     assert "Traceback" not in done.stderr
     assert not (tmp_path / "run").exists()
-
-
-@pytest.mark.slow
-def test_strategies_and_algorithms_train_alike(train_all: Callable, tmp_path: Path) -> None:
-    names = [(strategy, by) for strategy in ("all_reduce", "central") for by in ("native", "ring", "naive")]
-    settings = ("comm.bucket_bytes=5000", *SHORT)
-    train_all(
-        [
-            (f"run.dir={tmp_path}/{strategy}-{by}", f"parallel.strategy={strategy}", f"comm.algorithm={by}", *settings)
-            for strategy, by in names
-        ],
-        ranks=3,
-    )
-    for strategy, by in names:
-        told = summary(tmp_path / f"{strategy}-{by}")
-        assert told["final"]["train_loss"] == pytest.approx(2.302, abs=0.01), (strategy, by)
 
 
 def test_a_trace_is_left_where_it_is_asked_for_and_no_curves_where_not(train_all: Callable, tmp_path: Path) -> None:

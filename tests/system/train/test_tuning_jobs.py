@@ -26,7 +26,7 @@ def tuned(launch: Callable, folder: Path, *settings: str) -> tuple[dict[str, flo
     return json.loads((run / "summary.json").read_text())["final"], out
 
 
-def test_distilgpt2_learns_its_answers_in_stages(launch: Callable, repository: Path, tmp_path: Path) -> None:
+def distilgpt2_learns_its_answers_in_stages(launch: Callable, tmp_path: Path) -> None:
     from transformers import pipeline
 
     records = [{"prompt": f"Job {number} is", "completion": " queued"} for number in range(32)]
@@ -35,13 +35,13 @@ def test_distilgpt2_learns_its_answers_in_stages(launch: Callable, repository: P
         f"data.path={write_jsonl(tmp_path / 'a.jsonl', records)}",
         f"data.cache_dir={tmp_path}",
     )
-    job = str(repository / "jobs" / "tune_gpt2.toml")
+    job = str(Path(__file__).parents[3] / "jobs" / "tune_gpt2.toml")
     final, out = tuned(launch, tmp_path, job, *data, *ADAMW, "training.max_steps=12", "parallel.pipeline=2")
     assert final["test_perplexity"] < 1.5
     assert pipeline("text-generation", out)("Job 77 is", do_sample=False)[0]["generated_text"] == "Job 77 is queued"
 
 
-def test_distilbert_learns_classes_with_lora(launch: Callable, tmp_path: Path) -> None:
+def distilbert_learns_classes_with_lora(launch: Callable, tmp_path: Path) -> None:
     from transformers import pipeline
 
     words = {"good": ("great", "wonderful", "lovely", "superb"), "bad": ("awful", "terrible", "horrible", "dreadful")}
@@ -60,7 +60,7 @@ def test_distilbert_learns_classes_with_lora(launch: Callable, tmp_path: Path) -
     assert pipeline("text-classification", out)("the hotel was awful")[0]["label"] == "bad"
 
 
-def test_resnet_learns_classes_of_images(launch: Callable, tmp_path: Path) -> None:
+def resnet_learns_classes_of_images(launch: Callable, tmp_path: Path) -> None:
     from PIL import Image
     from transformers import pipeline
 
@@ -76,3 +76,11 @@ def test_resnet_learns_classes_of_images(launch: Callable, tmp_path: Path) -> No
     final, out = tuned(launch, tmp_path, *model, *ADAMW, "optimizer.lr=0.001", "training.epochs=3")
     assert final["test_accuracy"] == 1
     assert pipeline("image-classification", out)(str(folder / "15.jpg"))[0]["label"] == "stripes"
+
+
+@pytest.mark.parametrize(
+    "check",
+    [distilgpt2_learns_its_answers_in_stages, distilbert_learns_classes_with_lora, resnet_learns_classes_of_images],
+)
+def test_a_model_of_the_hub(launch: Callable, tmp_path: Path, check: Callable) -> None:
+    check(launch, tmp_path)

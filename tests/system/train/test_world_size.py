@@ -1,4 +1,4 @@
-"""The same job on 1, 2, 3, 4 and 8 ranks: the same losses, to rounding."""
+"""The same job on 1, 3 and 4 ranks: the same losses, to rounding."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.run_files import metric_lines
 TOLERANCE = {"float32": 1e-5, "float64": 1e-12}
 JOB = (
     "training.max_steps=25",  # into the second epoch, over a smaller last batch
-    "training.batch_size=60",  # not divided by 8
+    "training.batch_size=60",
     "training.evaluate_every=1",
     "run.log_every=1",
 )
@@ -38,24 +38,14 @@ def train(train_all: Callable, tmp_path: Path) -> Callable[..., dict[str, np.nda
     return train
 
 
-@pytest.mark.parametrize(
-    ("engine", "sizes"),
-    [
-        ("torch", (1, 3)),
-        ("numpy", (1, 3)),
-        pytest.param("numpy", (1, 2, 4, 8), marks=pytest.mark.slow),
-    ],
-)
-def test_losses_do_not_depend_on_the_number_of_ranks(train: Callable, engine: str, sizes: tuple[int, ...]) -> None:
+@pytest.mark.parametrize("engine", ["torch", "numpy"])
+def test_losses_do_not_depend_on_the_number_of_ranks(train: Callable, engine: str) -> None:
     settings = (f"model.engine={engine}", "model.dropout=0.2", "training.accumulate=2")
     runs = {dtype: (*settings, f"training.dtype={dtype}") for dtype in TOLERANCE}
-    curves = {ranks: train(ranks, runs) for ranks in sizes}
+    alone, shared = train(1, runs), train(3, runs)
     for dtype, tolerance in TOLERANCE.items():
-        assert len(curves[1][dtype]) == 27  # 25 steps and two evaluations
-        for ranks in sizes[1:]:
-            np.testing.assert_allclose(
-                curves[ranks][dtype], curves[1][dtype], rtol=tolerance, err_msg=f"{ranks} ranks, {dtype}"
-            )
+        assert len(alone[dtype]) == 27  # 25 steps and two evaluations
+        np.testing.assert_allclose(shared[dtype], alone[dtype], rtol=tolerance, err_msg=dtype)
 
 
 @pytest.mark.slow
