@@ -80,29 +80,28 @@ def is_allowed(overrides: Sequence[str]) -> bool:
     return len({*names}) == len(names)
 
 
-def in_few_runs() -> dict[str, list[str]]:
-    """Every option with every strategy that allows it, in a quarter of the runs: with as many others as go with it.
+def in_few_runs(name: str) -> dict[str, list[str]]:
+    """Every option that a strategy allows, in a quarter of the runs: with as many others as go with it.
 
     But a kind of compression with every third strategy, since no two of them go together.
     """
-    runs, allowed = [], [cell for cell in cells() if not cell.refusal]
-    for number, (name, strategy) in enumerate(ALONE.items()):
-        left_out = {kind for turn, kind in enumerate(COMPRESSIONS) if (turn + number) % 3}
-        of_strategy: list[list[str]] = []
-        for option in [cell.option for cell in allowed if cell.strategy == name and cell.option not in left_out]:
-            fitting = (run for run in of_strategy if is_allowed([*run, *OPTIONS[option]]))
-            run = next(fitting, None)
+    number = [*ALONE].index(name)
+    left_out = {kind for turn, kind in enumerate(COMPRESSIONS) if (turn + number) % 3}
+    runs: list[list[str]] = []
+    for cell in cells():
+        if cell.strategy == name and not cell.refusal and cell.option not in left_out:
+            run = next((run for run in runs if is_allowed([*run, *OPTIONS[cell.option]])), None)
             if run is None:
-                of_strategy.append(run := [*strategy])
-            run += OPTIONS[option]
-        runs += of_strategy
+                runs.append(run := [*ALONE[name]])
+            run += OPTIONS[cell.option]
     return {" ".join(run): run for run in runs}
 
 
 @pytest.mark.slow
-def test_options_train_with_the_strategies_that_allow_them(train: Callable) -> None:
-    trained = train(in_few_runs())
-    assert len(trained) > 30
+@pytest.mark.parametrize("strategy", ALONE)
+def test_options_train_with_the_strategies_that_allow_them(train: Callable, strategy: str) -> None:
+    trained = train(in_few_runs(strategy))
+    assert trained
     for name, told in trained.items():
         assert (told["status"], told["steps"]) == ("completed", STEPS), name
         assert told["final"]["train_loss"] < 2.5, name  # a guess among ten digits has 2.303

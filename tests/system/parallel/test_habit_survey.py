@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
+RECORD = Path(__file__).parents[2] / "parallel/habits/refused_on_some_ranks.txt"
+ON_SOME_RANKS = [line.split()[0] for line in RECORD.read_text().splitlines() if line]
 FAULTY_HABITS = """
 import os, sys, time
 sys.path[:0] = ["tests", "tests/parallel"]
@@ -41,6 +44,9 @@ def test_faults_of_one_rank_do_not_end_the_survey(launch: Callable) -> None:
 
 
 @pytest.mark.slow
-def test_habits_that_are_refused_on_some_ranks(launch: Callable) -> None:
-    done = launch("python", "tests/parallel/habits", "--on-some-ranks", timeout=1200)
+@pytest.mark.parametrize("habit", ON_SOME_RANKS)
+def test_habits_that_are_refused_on_some_ranks(launch: Callable, habit: str) -> None:
+    """With each mesh that is recorded for it. Only two nodes show all refusals."""
+    cells = habit, "--on-some-ranks", "--width", "tiny", "--nodes", "two_nodes"
+    done = launch("python", "tests/parallel/habits", *cells, timeout=1200)
     assert done.returncode == 0, done.stdout

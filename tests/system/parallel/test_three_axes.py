@@ -8,8 +8,9 @@ import pytest
 
 
 @pytest.mark.slow
-def test_domain_and_tensor_with_stages_and_with_replicas(launch: Callable) -> None:
-    tests = ("tests/parallel/distribute/test_axes_together.py", "-m", "slow", "-k", "third_axis", "--ranks", "8")
-    done = launch("python", "-m", "pytest", "-q", *tests, ranks=8, timeout=600)
+@pytest.mark.parametrize("third", ["pipeline", "shard"])
+def test_domain_and_tensor_with_stages_and_with_replicas(launch: Callable, third: str) -> None:
+    tests = ("tests/parallel/distribute/test_axes_together.py", "-m", "slow", "-k", f"third_axis and {third}")
+    done = launch("python", "-m", "pytest", "-q", *tests, "--ranks", "8", ranks=8, timeout=600)
     assert done.returncode == 0
-    assert "2 passed" in done.stdout
+    assert "1 passed" in done.stdout

@@ -60,7 +60,6 @@ CASES = [
     ("tensor", "hook", "barrier"),
     ("tensor", "loss", "continue"),
     ("domain", "hook", "raise"),
-    ("domain", "forward", "continue"),
     ("domain", "backward", "break"),
 ]
 

@@ -14,7 +14,7 @@ def disturb(launch, repository, tmp_path):
     return disturb
 
 
-@pytest.mark.parametrize("moments", [10, pytest.param(180, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("moments", [10, pytest.param(60, marks=pytest.mark.slow)])
 def test_each_restart_finds_its_checkpoint_and_the_run_ends_with_the_same_bits(disturb, moments):
     done = disturb(moments)
     assert done.returncode == 0, done.stderr

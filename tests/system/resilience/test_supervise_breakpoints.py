@@ -133,15 +133,14 @@ def test_an_earlier_run_does_not_get_the_checkpoint_of_a_later_one(debug):
 
 
 @pytest.mark.slow
-def test_a_task(debug, tmp_path):
-    (tmp_path / "job.toml").write_text('task.factory = "mine:Line"')
-    assert "rank 1 in step 5" in debug(TASK, "job.toml", typed=ASK).stdout
-
-
-@pytest.mark.slow
-def test_lightning(debug):
-    done = debug(LIGHTNING, *SAVES, *SCRIPT, typed=f"{ASK}continue\n")
-    assert done.returncode == 0
+@pytest.mark.parametrize("kind", ["task", "lightning"])
+def test_a_training_step_is_debugged(debug, tmp_path, kind):
+    if kind == "task":
+        (tmp_path / "job.toml").write_text('task.factory = "mine:Line"')
+        done = debug(TASK, "job.toml", typed=ASK)
+    else:
+        done = debug(LIGHTNING, *SAVES, *SCRIPT, typed=f"{ASK}continue\n")
+        assert done.returncode == 0
     assert "rank 1 in step 5" in done.stdout
 
 

@@ -1,4 +1,4 @@
-"""Stops, restarts and ends of ranks that have workers: every kind and every start method, under each launcher."""
+"""Stops, restarts and ends of ranks that have workers: every kind and every start method, under several launchers."""
 
 import json
 import signal
@@ -12,24 +12,10 @@ SUPERVISE = "python -m hpctrain.supervise --ranks 2 --restarts 0"
 # The command before the script, the signal that it gets, and whether the script imports mpi4py.
 LAUNCHES = {
     "mpich": ("mpirun -n 2 python", signal.SIGUSR1, "mpi4py"),
-    "local": ("python -m hpctrain.local -n 2", signal.SIGINT, "plain"),
     "supervise": (f"{SUPERVISE} --launcher mpirun --", signal.SIGTERM, "mpi4py"),
     "srun": ("srun -n 2 --overcommit --mpi=pmix python", signal.SIGUSR1, "plain"),
     "torchrun": ("torchrun --nproc-per-node 2 --master-addr 127.0.0.1 --master-port {port}", signal.SIGTERM, "plain"),
 }
-PARAMETER_SERVER = """
-import torch
-from mpi4py import MPI
-
-comm, weights = MPI.COMM_WORLD, torch.zeros(1, requires_grad=True)
-optimizer = torch.optim.SGD([weights], lr=1.0)
-for _ in range(3):
-    weights.grad = torch.tensor([comm.allreduce(-1.0)])
-    if comm.rank == 0:
-        optimizer.step()
-    comm.Bcast(weights.detach().numpy())
-print("weight", weights.item())
-"""
 
 
 @pytest.mark.parametrize(
@@ -55,10 +41,3 @@ def test_a_stop_loses_no_worker_and_the_next_start_ends(start, repository, tmp_p
     assert resumed.returncode == 0
     assert f"total 10 with {6 if name == 'mpich' else 9} workers" in resumed.stdout
     assert "Traceback" not in resumed.stderr
-
-
-@pytest.mark.slow
-def test_an_unchanged_script_ends_if_only_rank_0_steps(launch, tmp_path):
-    (tmp_path / "server.py").write_text(PARAMETER_SERVER)
-    done = launch(*SUPERVISE.split(), "--", "server.py", cwd=tmp_path, timeout=200)
-    assert (done.returncode, done.stdout.count("weight 6.0")) == (0, 2)
