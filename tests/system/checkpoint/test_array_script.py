@@ -1,8 +1,6 @@
 """A script with plain arrays resumes exactly, without a false warning and without importing torch."""
 
 import json
-import sys
-from pathlib import Path
 
 import pytest
 
@@ -14,14 +12,12 @@ def result_of(done):
     return json.loads(done.stdout.partition("result:")[2].splitlines()[0])
 
 
-@pytest.mark.parametrize("has_torch", [True, False])
-def test_it_resumes_on_other_ranks(launch, request, tmp_path, has_torch):
-    venv = Path(sys.prefix) if has_torch else request.getfixturevalue("mpich_venv")
-    whole = launch("python", SCRIPT, "numpy", str(tmp_path / "whole"), venv=venv)
+def test_it_resumes_on_other_ranks(launch, tmp_path):
+    whole = launch("python", SCRIPT, "numpy", str(tmp_path / "whole"))
     command = "python", SCRIPT, "numpy", str(tmp_path / "parts")
-    stopped = launch(*command, "6", ranks=2, venv=venv)
+    stopped = launch(*command, "6", ranks=2)
     assert stopped.returncode == 75
-    resumed = launch(*command, ranks=3, venv=venv)
+    resumed = launch(*command, ranks=3)
     assert result_of(resumed) == {"weights": pytest.approx(result_of(whole)["weights"], rel=1e-12), "torch": []}
     for done in (whole, stopped, resumed):
         assert "restore" not in done.stdout

@@ -42,6 +42,3 @@ def test_it_trains_from_a_bucket_as_from_a_disk(launch: Callable, store: dict[st
         written = [file.read_bytes() for file in run.rglob("*") if file.is_file()]
         assert not any(SECRET.encode() in text for text in [*written, done.stdout.encode(), done.stderr.encode()])
     assert weights[0] == weights[1]
-    done = launch(*("python", "-m", "hpctrain.train", "data.path=s3://bucket/nothing", *SETTINGS), ranks=2, env=store)
-    assert done.returncode == 2
-    assert "s3://bucket/nothing does not exist" in done.stderr

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from support.run_files import metric_lines
 
-from hpctrain.run.outage import MOST_STARTS
+from hpctrain.run.outage import MOST_STARTS, STARTS
 
 pytest.importorskip("fsspec")
 Image = pytest.importorskip("PIL.Image")
@@ -170,13 +170,16 @@ def test_a_stop_request_does_not_wait_for_a_retry(store: Store, start: Callable)
 def test_starts_without_a_step_are_not_requeued_for_ever(store: Store, when: str) -> None:
     """The batch script requeues a job whose status is "preempted"."""
     statuses = []
-    for _ in range(MOST_STARTS):
+    for _ in range(2):
         store.fails(".png", 0, DOWN)
         if when == "opening":
             store.server.fault = lambda request: DOWN
-        statuses.append(store.train(code=75)["status"])
+        summary = store.train(code=75)
+        statuses.append(summary["status"])
         assert store.done.stderr.count("is not available") == 1
-    assert statuses == ["preempted"] * (MOST_STARTS - 1) + ["failed"]
+        if STARTS in summary:  # as if all further starts but the last had been made
+            (store.run / "summary.json").write_text(json.dumps(summary | {STARTS: summary[STARTS] + MOST_STARTS - 2}))
+    assert statuses == ["preempted", "failed"]
     assert "5 starts in a row have made no step" in store.done.stderr
     store.recovers()
     assert store.train()["status"] == "completed"
