@@ -229,6 +229,7 @@ def test_format_1_resumes(adopted, undisturbed, tmp_path):
 
 
 @pytest.mark.parametrize("number", [2, 3])
+@pytest.mark.every_case
 def test_a_later_format_resumes(adopted, undisturbed, tmp_path, number):
     archive = Path(__file__).with_name(f"lightning_format_{number}.tar.xz")
     unpack(archive, tmp_path / "run")

@@ -56,6 +56,11 @@ def undisturbed(start, tmp_path):
     return undisturbed
 
 
+def on_emulator(*values):
+    """A case with "flat": FSDP 1 needs GPUs."""
+    return pytest.param(*values, marks=pytest.mark.older_torch)
+
+
 def results(folder):
     texts = [file.read_text() for file in sorted(folder.glob("result-*"))]
     assert texts
@@ -72,7 +77,10 @@ def test_a_kill_in_a_save_goes_back_to_the_one_before(start, undisturbed, tmp_pa
 
 
 @slow
-@pytest.mark.parametrize("features", ["sgd full", "average", "tensor", "manual", "flat full", "flat bf16 own_files"])
+@pytest.mark.parametrize(
+    "features",
+    ["sgd full", "average", "tensor", "manual", on_emulator("flat full"), on_emulator("flat bf16 own_files")],
+)
 def test_stops(start, undisturbed, tmp_path, features):
     expected = undisturbed(features)
     assert ("may not be exact" in start(features, 75, FAULT="SIGUSR1 train 2")) == (features == "average")
@@ -83,7 +91,7 @@ def test_stops(start, undisturbed, tmp_path, features):
 
 
 @slow
-@pytest.mark.parametrize(("features", "batches"), [("accumulate", 3), ("accumulate flat", 4)])
+@pytest.mark.parametrize(("features", "batches"), [("accumulate", 3), on_emulator("accumulate flat", 4)])
 def test_a_stop_in_a_validation_between_accumulated_batches(start, undisturbed, tmp_path, features, batches):
     assert start(features, 75, FAULT="SIGTERM validation 1").count(BATCH) == batches
     assert start(features).count(BATCH) == 12 - batches
@@ -91,7 +99,7 @@ def test_a_stop_in_a_validation_between_accumulated_batches(start, undisturbed, 
 
 
 @slow
-@pytest.mark.parametrize("features", ["folds", "folds flat"])
+@pytest.mark.parametrize("features", ["folds", on_emulator("folds flat")])
 def test_no_fit_is_repeated(start, undisturbed, tmp_path, features):
     expected = undisturbed(features)
     start(features, 75, "checkpoint.keep=1", FAULT="SIGTERM train 8")
@@ -110,7 +118,7 @@ def test_a_completed_run_gets_more_epochs(start, undisturbed, tmp_path, capsys):
 
 
 @slow
-@pytest.mark.parametrize("features", ["", "full", "flat"])
+@pytest.mark.parametrize("features", ["", "full", on_emulator("flat")])
 def test_another_number_of_ranks_loads_the_same_weights(start, tmp_path, features):
     start(features, 75, ranks=1, FAULT="SIGTERM train 2")
     assert "epoch 0 begins again" in start(features)
@@ -120,7 +128,7 @@ def test_another_number_of_ranks_loads_the_same_weights(start, tmp_path, feature
 
 
 @slow
-@pytest.mark.parametrize("features", ["", "flat"])
+@pytest.mark.parametrize("features", ["", on_emulator("flat")])
 def test_nan_in_the_shard_of_one_rank_is_not_saved(start, undisturbed, tmp_path, features):
     assert "not finite" in start(features, 1, "checkpoint.every_steps=1 checkpoint.keep=1", FAULT="nan weights 2")
     assert start(features).count(BATCH) == 5

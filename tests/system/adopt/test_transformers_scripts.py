@@ -221,6 +221,7 @@ def test_a_checkpoint_of_format_1_is_resumed(plain, adopted):
 
 
 @pytest.mark.parametrize(("number", "features"), [(2, "own_state"), (3, "distilling")])
+@pytest.mark.every_case
 def test_a_checkpoint_of_a_later_format_is_resumed(plain, adopted, number, features):
     """That of format 2 has a folder of the Trainer, and that of 3 a teacher outside the model."""
     archive = Path(__file__).with_name(f"transformers_format_{number}.tar.xz")

@@ -249,7 +249,7 @@ def test_on_python_3_15_all_but_hdf5_and_crypt4gh_installs_and_runs(shell, insta
     assert shell("python --version").startswith("Python 3.15.")
     assert Path(shell("python -c 'import hpctrain; print(hpctrain.__file__)'").strip()).is_relative_to(installed)
     (tmp_path / "import_all.py").write_text(IMPORT_ALL)
-    without_extra = {"cupy", "cupy_backends", "lightning", "tensorflow", "torchmetrics"}
+    without_extra = {"cupy", "keras", "tensorflow"}
     assert set(shell("python import_all.py").split()) <= {"h5py", "crypt4gh", *without_extra}
 
     shell("hpctrain new job digits_cnn && hpctrain new task rain && hpctrain key new my.key")
