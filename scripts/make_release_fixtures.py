@@ -4,7 +4,8 @@
 
     tuning.json      a tuning file
     runs.zip         an archive, so that searches in tests/ do not find its hundreds of files:
-      project/       data; run-NAME/ and loop/, stopped after 4 steps; study/, which lacks its run on two ranks
+      project/       data; run-NAME/ and loop/, stopped after 4 steps; folds/, in its second fold; study/, which
+                     lacks its run on two ranks
       continued/     the weights that the release itself reaches after 8 steps, and in that run of the study
 
 Needs the development environment, with its MPI. Paths and the host name are replaced, and logs are left out.
@@ -21,6 +22,7 @@ import subprocess
 import sys
 import tempfile
 import zipfile
+from contextlib import suppress
 from pathlib import Path
 
 import h5py
@@ -31,7 +33,7 @@ import xarray
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 FIRST, SECOND, THIRD, FOURTH, FIFTH = "3835b1a", "ef529ebf", "161c021c", "bd6942ca", "54b92e8f"
-SIXTH, SEVENTH, EIGHTH = "176fc6ff", "2f1b8018", "5b276a6c"
+SIXTH, SEVENTH, EIGHTH, NINTH = "176fc6ff", "2f1b8018", "5b276a6c", "95a82a29"
 SMALL = "model.engine=numpy training.dtype=float64 training.batch_size=8 schedule.warmup_steps=2 optimizer.lr=0.05"
 MLP = f"{SMALL} model.kind=mlp model.hidden=[3]"
 HOUSES = "data.source=csv data.path=houses.csv"
@@ -76,6 +78,10 @@ SINCE_NINTH = {
     "numpy-factory": f"{SMALL} {HOUSES} model.factory=own_numpy_code:network",
     # BatchNorm makes its weights depend on which rank gets a row.
     "mixed-rows": f"{TORCH} {HOUSES} model.factory=own_code:network run.local_ranks=2",
+}
+SINCE_TENTH = {
+    "numpy-statistics": f"{SMALL} {HOUSES} model.factory=own_numpy_models:with_statistics run.local_ranks=2",
+    "ids": f"{SMALL} data.source=npy data.path=ids.npz model.factory=own_numpy_models:with_ids",
 }
 STUDY_JOB = """\
 [data]
@@ -183,6 +189,14 @@ def make(commit: str, work: Path) -> None:
         jobs = SINCE_SIXTH | jobs
     if commit not in (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH):
         jobs = SINCE_NINTH | jobs
+    if commit not in (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH):
+        np.savez(project / "ids.npz", x=np.arange(90).reshape(30, 3) % 5, y=np.arange(30) % 3)
+        jobs = SINCE_TENTH | jobs
+        python("-c", "import own_folds; own_folds.folds()")
+        (project / "scores.json").rename(continued / "folds.json")
+        shutil.rmtree(project / "folds")
+        with suppress(subprocess.CalledProcessError):  # a stop has the exit code 75
+            python("-c", "import own_folds; own_folds.folds(stop_at_step=6)")
     for name, settings in jobs.items():
         train = ["-m", "hpctrain.train", *settings.split(), *([] if commit == FIRST else ["run.curves=false"])]
         python(*train, f"run.dir=run-{name}", "training.max_steps=4")

@@ -26,9 +26,9 @@ from hpctrain.job.record import read_record
 from hpctrain.launch.world import joined_world
 from hpctrain.run_dir.run_dir import RunDir
 
-RELEASES = ("54b92e8f", "176fc6ff", "95a82a29")
+RELEASES = ("54b92e8f", "176fc6ff", "95a82a29", "6321c297")
 RUNS = [(release, name) for release in RELEASES for name in ("images", "tuned-images", "tuned-text")]
-RUNS += [(release, "compat") for release in RELEASES[1:]]
+RUNS += [(release, "compat") for release in RELEASES[1:3]]
 
 
 @pytest.fixture(autouse=True)
