@@ -79,7 +79,7 @@ test-features: $(ALL_READY) $(OLDER_READY)  ## all quick tests and stories; or a
 test-older-torch: $(OLDER_READY)  ## replicas, shards and stages on emulated GPUs; needs Python 3.11
 	$(call IN,$(<D)) python -m scripts.tiers older-torch
 
-test-all: $(ALL_READY) $(OLDER_READY) $(INTEL_READY)  ## all tests, in two hours; parts that have passed are left out; or one part: PART=mpi
+test-all: $(ALL_READY) $(OLDER_READY) $(INTEL_READY)  ## every test, in hours; parts that have passed are left out; or one part: PART=mpi
 	$(IN_VENV) python -m scripts.tiers all $(PART)
 
 test-all: export HPCTRAIN_INTEL_VENV := $(CURDIR)/.venv-impi
