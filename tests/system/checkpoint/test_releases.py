@@ -24,6 +24,7 @@ from hpctrain.collectives.tuning import file as tuning_file
 
 FIRST, SECOND, THIRD = IN_ORDER[:3]
 WITH_RANGES_OF_ROWS = IN_ORDER[:8]
+WITH_STANDARDISED_TARGETS = IN_ORDER[9:]
 BY_ROWS_OF_RANKS = ("compressed", "diloco")  # the weights of these runs depend on which rank gets a row
 
 
@@ -106,6 +107,8 @@ def test_a_model_predicts_as_in_its_run(release: str, name: str, tmp_path: Path)
         samples = dict(zip(("Unnamed: 0", "area", "target", "price"), table.T, strict=True))
         errors = model.predict(samples) - samples["price" if release == FIRST else "target"]
         losses = errors**2
+        if release in WITH_STANDARDISED_TARGETS:
+            losses /= samples["target"][hold_out(30, 0.2, 0)[0]].var()
     else:
         if name == "parquet":
             samples = pyarrow.parquet.read_table(project / "rows.parquet")
