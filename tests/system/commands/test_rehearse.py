@@ -40,6 +40,7 @@ def train(run):
             scheduler.step()
             # updated
             run.step(loss=loss)
+            # stepped
         # epoch ends
 
 with hpctrain.Run("loop", dir="real") as run: train(run)
@@ -190,6 +191,8 @@ MISTAKES = {
 
 # The edits of the loop, and the result on one rank.
 CORRECT = {
+    "two runs": (FOLDS, "same"),
+    "scheduler after run.step": ({"scheduler.step()": "", "# stepped": "scheduler.step()"}, "same"),
     "scheduler before the inner loop": ({"scheduler.step()": "", "# epoch begins": "scheduler.step()"}, "same"),
     "enumerate for a schedule": ({"scheduler.step()": "optimizer.param_groups[0]['lr'] = 0.01 / (1 + index)"}, "same"),
     "tracked EMA, a copy for evaluations and a logged time": (
@@ -205,6 +208,7 @@ CORRECT = {
         {"nn.Tanh()": "nn.Unflatten(1, (16, 1)), nn.Linear(1, 1), nn.Flatten(), nn.Softmax(1)"},
         "same",
     ),
+    "BatchNorm": (BATCH_NORM, "expected +BatchNorm; without that, same"),
     "noise for the global batch": (
         GENERATOR
         | {
@@ -290,6 +294,7 @@ def test_a_correct_loop_agrees(rehearse, tmp_path, name):
     [
         (DROPOUT, 0, "expected +resumed on 2 ranks: dropout; without that, same"),
         ({"scheduler.step()": "optimizer.param_groups[0]['lr'] = 0.01 * run.world.size"}, 1, "0.02 instead of 0.01"),
+        ({"batch_size=8": "batch_size=8 * run.world.size"}, 1, "with other data or batches"),
         (
             {
                 "# set-up": "rng = torch.Generator().manual_seed(run.world.rank); run.track(rng=rng)",
@@ -304,6 +309,16 @@ def test_a_loop_on_one_rank_is_resumed_on_two(ask_server, tmp_path, edits, code,
     exit_code, report = ask_server(tmp_path, "--ranks", 1, *write_loop(tmp_path, edits))
     assert exit_code == code
     assert re.search(words, report)
+
+
+def test_a_mesh_is_resumed_with_fewer_replicas(ask_server, tmp_path):
+    mesh = "tensor=2, placements={'0': hpctrain.column(), '2': hpctrain.row()}, example_inputs=(points[:2],)"
+    loop = write_loop(tmp_path, {"(model, optimizer)": f"(model, optimizer, {mesh})"})
+    code, report = ask_server(tmp_path, "--ranks", 4, *loop)
+    assert code == 0
+    assert re.search(f"{RESUME} +same +bit for bit", report)
+    assert re.search(f"{ONE} +same", report)
+    assert re.search(f"{OTHER} +same +resumed on 2 ranks", report)
 
 
 def test_a_hang_on_resume_is_found(rehearse, tmp_path):
@@ -334,10 +349,22 @@ def test_a_script_without_a_run_is_refused(rehearse, tmp_path):
     assert "has ended without opening a hpctrain.Run" in report
 
 
+def test_a_task_whose_loss_couples_the_samples_of_a_rank_is_found(rehearse, repository, tmp_path):
+    text = (
+        (repository / "examples/pinn.py").read_text().replace("at_nearest_end.square()", "(at_start - x.mean()) ** 2")
+    )
+    (tmp_path / "task.py").write_text(text)
+    code, report = rehearse("--steps", 5, "--", "task.py")
+    assert code == 1
+    assert re.search(f"{ONE} +DIFFERENT", report)
+
+
 @pytest.mark.parametrize(
     "script",
     [
+        "templates/my_loop.py",
         "pinn.py",
+        "fields.py",
         pytest.param("graphs.py", marks=pytest.mark.torchscript),
         "webdataset_loop.py --divided",
     ],
@@ -353,8 +380,11 @@ def test_an_example_agrees(rehearse, repository, script):
     "job",
     [
         "my_task.toml parallel.pipeline=2",
-        "digits_gan.toml",
+        *(f"digits_{name}.toml" for name in ("cnn", "denoising", "gan")),
+        *(f"stdlib_{name}.toml --steps 6" for name in ("lstm", "moe")),
+        "functions_tree.toml --steps 6",
         "digits_mlp.toml model.engine=numpy training.batch_per_rank=32",
+        "digits_mlp.toml training.precision=bf16_mixed",
         "digits_mlp.toml parallel.strategy=hogwild",
     ],
 )
@@ -365,6 +395,13 @@ def test_a_job_agrees(rehearse, repository, tmp_path, job):
     assert code == 0
     assert "Not compared" not in report
     assert not (tmp_path / "runs").exists()
+
+
+def test_mpirun_rehearses_a_script_that_trains_with_a_part_of_its_ranks(launch, repository, tmp_path):
+    script = str(repository / "examples/in_simulation.py")
+    done = launch("hpctrain", "rehearse", "--ranks", "2", "--steps", "5", "--", script, cwd=tmp_path, timeout=400)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert f"Not compared: {ONE}" in done.stdout
 
 
 def test_gpus_are_compared_with_the_path_through_the_host(launch, repository, emulated_gpus, tmp_path):

@@ -1,4 +1,4 @@
-"""`hpctrain rehearse` finds each pattern that gives wrong numbers on a mesh, and accepts corrections."""
+"""`hpctrain rehearse` finds each pattern that gives wrong numbers on a mesh, and accepts its correction."""
 
 import re
 from importlib import metadata
@@ -49,20 +49,10 @@ ERRORS = {
     "RescaledMean": "or their sum, not the mean",
 }
 WITH_DROPOUT = {"LateHook", "OldVariable", "TermByGetattr"}
-# The corrections that are most likely to raise a false alarm, with their ranks.
-CORRECTIONS = {
-    "HookStatistics": 2,
-    "HookOnSkip": 2,
-    "HookAroundBlocks": 4,
-    "LateHook": 2,
-    "NoiseByRank": 2,
-    "NoiseInLoss": 2,
-    "FunctionInTransform": 2,
-}
 
 
-def cases(names, *quick):
-    return [pytest.param(name, marks=() if name in quick else pytest.mark.slow) for name in names]
+def cases(*quick):
+    return [pytest.param(name, marks=() if name in quick else pytest.mark.slow) for name in AXES]
 
 
 @pytest.fixture(scope="module")
@@ -80,7 +70,7 @@ def rehearse(ask_server, repository, tmp_path):
     return rehearse
 
 
-@pytest.mark.parametrize("name", cases(AXES, "NoGradient", "RescaledMean"))
+@pytest.mark.parametrize("name", cases("NoGradient", "RescaledMean"))
 def test_a_pattern_is_found(rehearse, name):
     code, report = rehearse(name, "wrong")
     text = " ".join(report.split())
@@ -98,12 +88,18 @@ def test_a_pattern_is_found(rehearse, name):
         assert "run.mean()" not in text
 
 
-@pytest.mark.parametrize("name", cases(CORRECTIONS, "HookStatistics"))
-def test_a_correction_agrees(rehearse, name):
-    code, report = rehearse(name, "right", CORRECTIONS[name])
+@pytest.mark.parametrize("name", cases("HookStatistics"))
+def test_its_correction_agrees(rehearse, name):
+    code, report = rehearse(name, "right")
     assert code == 0
-    result = "same" if name == "HookAroundBlocks" else "same|expected .*; without that, same"
-    assert re.search(f"{ONE} +({result})", report)
+    assert re.search(f"{ONE} +(same|expected .*; without that, same)", report)
+
+
+@pytest.mark.slow
+def test_a_hook_around_the_blocks_of_a_pipeline_gets_all_rows(rehearse):
+    code, report = rehearse("HookAroundBlocks", "right", ranks=4)
+    assert code == 0
+    assert re.search(f"{ONE} +same", report)
 
 
 def test_each_row_of_the_manual_has_its_test(repository):

@@ -10,23 +10,26 @@ from support.followed_jobs import requeued
 pytestmark = pytest.mark.slow
 SECONDS = 300.0  # on a very busy machine
 
-# Once, it waits until a stop has been requested.
+# Once, it dies, or waits until a stop has been requested.
 TASK = """
-import signal, time, pathlib, torch, hpctrain
+import os, signal, time, pathlib, torch, hpctrain
 class Line(hpctrain.Task):
     def model(self):
         return torch.nn.Linear(1, 1)
     def datasets(self):
         return self.read_data(""), None
     def read_data(self, path):
+        self.trouble = path
         return torch.utils.data.TensorDataset(torch.arange(1000.0)[:, None])
     def loss(self, outputs, batch):
         return outputs[:, 0].tanh() ** 2
     def prediction_columns(self, outputs, batch):
         first = int(batch[0][0, 0])
         marker = pathlib.Path(f"reached-{first}")
-        if first == 0 and not marker.exists():
+        if first == {"kill": 600, "wait": 0}[self.trouble] and not marker.exists():
             marker.touch()
+            if self.trouble == "kill":
+                os.kill(os.getpid(), signal.SIGKILL)
             while not signal.getsignal(signal.SIGUSR1).__self__:
                 time.sleep(0.1)
         return batch[0][:, 0]
@@ -71,23 +74,32 @@ def test_the_commands_of_the_manual(launch, repository, tmp_path):
     assert "wind" in done.stderr
 
 
-@pytest.mark.parametrize("axis", ["data", "tensor"])
-def test_predict_says_how_many_samples_were_incomplete(launch, tmp_path, axis):
+def test_predict_says_how_many_samples_were_incomplete(launch, tmp_path):
     rows = [f"{row},{row % 7},{'pq'[row % 2]}" for row in range(40)]
     (tmp_path / "train.csv").write_text("\n".join(["a,b,label", *rows]))
     (tmp_path / "new.csv").write_text("\n".join(["a,b,label", ",1,p", *rows, "1,,q", ",,q"]))
     settings = "data.source=csv", "data.path=train.csv", "model.kind=mlp", "training.max_steps=1", "run.dir=run"
     assert launch("hpctrain", "train", *settings, "run.curves=false", cwd=tmp_path, timeout=SECONDS).returncode == 0
-    options = "--data=new.csv", f"--out={axis}", "--batch-size=8", "data.missing=impute", f"parallel.{axis}=2"
-    done = launch("hpctrain", "predict", "run", *options, ranks=2, cwd=tmp_path, timeout=SECONDS)
+    for axis in ("data", "tensor"):
+        options = "--data=new.csv", f"--out={axis}", "--batch-size=8", "data.missing=impute", f"parallel.{axis}=2"
+        done = launch("hpctrain", "predict", "run", *options, ranks=2, cwd=tmp_path, timeout=SECONDS)
+        assert done.returncode == 0
+        assert (done.stdout + done.stderr).count("values are missing in 3 of 43 samples: the training means") == 1
+
+
+def test_a_supervisor_restarts_a_killed_prediction(launch, trained):
+    done = launch(
+        "hpctrain", "supervise", "--ranks=2", "--", "hpctrain", *PREDICT, "kill", cwd=trained, timeout=SECONDS
+    )
     assert done.returncode == 0
-    assert (done.stdout + done.stderr).count("values are missing in 3 of 43 samples: the training means") == 1
+    assert "already has" in done.stdout
+    assert_each_sample_once(trained / "out")
 
 
 def test_a_submitted_prediction_is_requeued(start, launch, cluster, trained):
     how = {"env": cluster, "cwd": trained}
-    submit = "hpctrain", "submit", "--ranks-per-node=1", "--time=10", "--follow", "--", "-m", "hpctrain"
-    followed = start(*submit, *PREDICT, "any", **how)
+    submit = "hpctrain", "submit", "--ranks-per-node=2", "--time=10", "--follow", "--", "-m", "hpctrain"
+    followed = start(*submit, *PREDICT, "wait", **how)
     followed.wait_until((trained / "reached-0").exists, "a prediction", SECONDS)
     job = re.search(r"submitted as job (\d+)", followed.stdout())[1]
     with requeued(followed, job, launch, **how):

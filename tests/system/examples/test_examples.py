@@ -5,14 +5,12 @@ The plain loops take models and data from the examples, and from hpctrain only t
 
 from __future__ import annotations
 
-import os
 import runpy
 import signal
 from collections.abc import Callable, Iterator
 from itertools import zip_longest
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -136,57 +134,16 @@ def test_the_starting_points_and_the_pinn(stop_and_continue: Callable) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.torchscript
-def test_graphs(stop_and_continue: Callable) -> None:
-    """The last batch has one graph, for three ranks."""
-    graphs = example("graphs")
-    stop_and_continue("graphs.py", ranks=3)
-    torch.manual_seed(0)
-    model, collate = graphs.Potential(), graphs.Batch.from_data_list
-    training, validation = graphs.clouds(257, seed=0), collate(graphs.clouds(50, seed=1))
-    optimizer, losses, results = torch.optim.Adam(model.parameters(), 0.01), [], []
-    for epoch in range(8):
-        for batch in batches(training, 16, epoch, collate):
-            losses.append(descend(optimizer, (model(batch) - batch.y).square().mean()))
-        results.append((model(validation) - validation.y).square().mean().sqrt().item())
-    assert_logged("graphs", loss=losses, rmse=results)
-    assert results[-1] < validation.y.std() / 3
+def test_the_pinn_finds_the_exact_solution(launch: Callable, tmp_path: Path) -> None:
+    example("pinn")
+    assert launch("python", "pinn.py", "training.epochs=100", ranks=2, cwd=tmp_path, timeout=SECONDS).returncode == 0
+    assert summary(Path("runs/heat"))["final"]["max_error"] < 0.03
 
 
 @pytest.mark.slow
-def test_a_signal_ends_simulation_and_training_and_both_continue(start: Callable, tmp_path: Path) -> None:
-    simulation = example("in_simulation")
-    command, how = ("python", "in_simulation.py"), {"cwd": tmp_path, "env": QUIET}
-    first = start(*command, "--steps=1000000", ranks=3, **how)
-    first.wait_until(lambda: " 10/1000000" in first.stdout(), "ten steps", SECONDS)
-    first.process.send_signal(signal.SIGUSR1)
-    stopped = first.finish(SECONDS)
-    assert (stopped.returncode, summary(Path("runs/lorenz"))["status"]) == (75, "preempted")
-    assert not {"Traceback", "MPI_ABORT", "signal"} & {*stopped.stderr.split()}
-    num_steps = summary(Path("runs/lorenz"))["steps"] + 20
-    assert start(*command, "--simulators=2", f"--steps={num_steps}", ranks=3, **how).finish(SECONDS).returncode == 0
-
-    torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(8, 128), nn.SiLU(), nn.Linear(128, 8)).double()
-    optimizer, losses, state = torch.optim.Adam(model.parameters(), 0.003), [], simulation.START
-    for _ in range(num_steps):
-        before, state = torch.tensor(state), simulation.advance(state)
-        losses.append(descend(optimizer, (model(before / 4) - (torch.tensor(state) - before)).square().mean()))
-    assert_logged("lorenz", rel=1e-9, loss=losses)
-
-
-@pytest.mark.slow
-def test_a_failed_simulation_ends_the_training(launch: Callable, tmp_path: Path) -> None:
-    example("in_simulation")
-    script = Path("in_simulation.py")
-    script.write_text(script.read_text().replace("        state = advance(state)\n", "        1 / 0\n"))
-    done = launch("python", str(script), ranks=2, cwd=tmp_path, timeout=SECONDS)
-    assert done.returncode == 1
-    assert "ZeroDivisionError" in done.stderr
-
-
-def check_fields(fields: SimpleNamespace) -> None:
-    """With averaged weights and early stopping."""
+def test_fields_with_averaged_weights_and_early_stopping(stop_and_continue: Callable) -> None:
+    fields = example("fields")
+    stop_and_continue("fields.py", ranks=3)
     weather = fields.xr.load_dataset("weather.zarr", engine="zarr")
     days = torch.tensor(np.stack([weather.temperature, weather.humidity], 1))
     area = torch.tensor(np.cos(np.radians(weather.lat.values)), dtype=torch.float32)[:, None]
@@ -210,7 +167,60 @@ def check_fields(fields: SimpleNamespace) -> None:
     assert results[-1] < 0.45  # 0.4 is noise
 
 
-def check_stream(images: SimpleNamespace) -> None:
+@pytest.mark.slow
+@pytest.mark.torchscript
+def test_graphs(stop_and_continue: Callable) -> None:
+    """The last batch has one graph, for three ranks."""
+    graphs = example("graphs")
+    stop_and_continue("graphs.py", ranks=3)
+    torch.manual_seed(0)
+    model, collate = graphs.Potential(), graphs.Batch.from_data_list
+    training, validation = graphs.clouds(257, seed=0), collate(graphs.clouds(50, seed=1))
+    optimizer, losses, results = torch.optim.Adam(model.parameters(), 0.01), [], []
+    for epoch in range(8):
+        for batch in batches(training, 16, epoch, collate):
+            losses.append(descend(optimizer, (model(batch) - batch.y).square().mean()))
+        results.append((model(validation) - validation.y).square().mean().sqrt().item())
+    assert_logged("graphs", loss=losses, rmse=results)
+    assert results[-1] < validation.y.std() / 3
+
+
+@pytest.mark.slow
+def test_a_signal_ends_simulation_and_training_and_both_continue(start: Callable, tmp_path: Path) -> None:
+    simulation = example("in_simulation")
+    command, how = ("python", "in_simulation.py"), {"cwd": tmp_path, "env": QUIET}
+    first = start(*command, "--simulators=2", "--steps=1000000", ranks=4, **how)
+    first.wait_until(lambda: " 10/1000000" in first.stdout(), "ten steps", SECONDS)
+    first.process.send_signal(signal.SIGUSR1)
+    stopped = first.finish(SECONDS)
+    assert (stopped.returncode, summary(Path("runs/lorenz"))["status"]) == (75, "preempted")
+    assert not {"Traceback", "MPI_ABORT", "signal"} & {*stopped.stderr.split()}
+    num_steps = summary(Path("runs/lorenz"))["steps"] + 20
+    assert start(*command, f"--steps={num_steps}", ranks=4, **how).finish(SECONDS).returncode == 0
+
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 128), nn.SiLU(), nn.Linear(128, 8)).double()
+    optimizer, losses, state = torch.optim.Adam(model.parameters(), 0.003), [], simulation.START
+    for _ in range(num_steps):
+        before, state = torch.tensor(state), simulation.advance(state)
+        losses.append(descend(optimizer, (model(before / 4) - (torch.tensor(state) - before)).square().mean()))
+    assert_logged("lorenz", rel=1e-9, loss=losses)
+
+
+@pytest.mark.slow
+def test_a_failed_simulation_ends_the_training(launch: Callable, tmp_path: Path) -> None:
+    example("in_simulation")
+    script = Path("in_simulation.py")
+    script.write_text(script.read_text().replace("        state = advance(state)\n", "        1 / 0\n"))
+    done = launch("python", str(script), ranks=2, cwd=tmp_path, timeout=SECONDS)
+    assert done.returncode == 1
+    assert "ZeroDivisionError" in done.stderr
+
+
+@pytest.mark.slow
+def test_webdataset(stop_and_continue: Callable) -> None:
+    images = example("webdataset_loop")
+    stop_and_continue("webdataset_loop.py", ranks=3)
     torch.manual_seed(0)
     model, dataset = nn.Sequential(nn.Flatten(), nn.Linear(64, 8)), images.Images()
     optimizer, losses = torch.optim.SGD(model.parameters(), 0.1), []
@@ -221,36 +231,24 @@ def check_stream(images: SimpleNamespace) -> None:
     assert_logged("images", loss=losses)
 
 
-def check_divided_stream(images: SimpleNamespace) -> None:
+@pytest.mark.slow
+def test_webdataset_divided(stop_and_continue: Callable, monkeypatch: pytest.MonkeyPatch) -> None:
     """A global batch is the next batch of each rank, as torch's DataLoader gives them under torchrun."""
+    images = example("webdataset_loop")
+    stop_and_continue("webdataset_loop.py --divided", ranks=2)
     torch.manual_seed(0)
     model, dataset = nn.Sequential(nn.Flatten(), nn.Linear(64, 8)), images.Images()
     optimizer, losses, num_samples = torch.optim.SGD(model.parameters(), 0.1), [], 0
+    monkeypatch.setenv("WORLD_SIZE", "2")
     for epoch in range(3):
         dataset.set_epoch(epoch)
         of_ranks = []
         for rank in "01":
-            with patch.dict(os.environ, RANK=rank, WORLD_SIZE="2"):
-                loader = torch.utils.data.DataLoader(dataset, 8, num_workers=2, multiprocessing_context="fork")
-                of_ranks.append([*loader])
+            monkeypatch.setenv("RANK", rank)
+            of_ranks.append([*torch.utils.data.DataLoader(dataset, 8, num_workers=2, multiprocessing_context="fork")])
         for parts in zip_longest(*of_ranks):
             inputs, labels = map(torch.cat, zip(*filter(None, parts), strict=True))
             losses.append(descend(optimizer, nn.functional.cross_entropy(model(inputs), labels)))
             num_samples += len(labels)
     assert num_samples == 3 * 250
     assert_logged("images", loss=losses)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("command", "ranks", "check"),
-    [
-        pytest.param("fields.py", 3, check_fields, id="fields"),
-        pytest.param("webdataset_loop.py", 3, check_stream, id="stream"),
-        pytest.param("webdataset_loop.py --divided", 2, check_divided_stream, id="divided stream"),
-    ],
-)
-def test_data_in_files(stop_and_continue: Callable, command: str, ranks: int, check: Callable) -> None:
-    names = example(command.partition(".")[0])
-    stop_and_continue(command, ranks=ranks)
-    check(names)

@@ -62,6 +62,14 @@ def test_a_job_saves_before_its_wall_time_and_the_next_one_resumes(start_job, tm
     assert (tmp_path / "launches").read_text() == "-n 2 --ppn 4 --cpu-bind depth -d 16\n" * 2
 
 
+@pytest.mark.slow
+def test_a_job_after_the_end_of_the_run_trains_no_more(start_job, tmp_path):
+    assert start_job("training.epochs=1").finish(60).returncode == 0
+    steps = logged_steps(tmp_path)
+    assert start_job("training.epochs=1").finish(60).returncode == 0
+    assert (summary(tmp_path)["status"], logged_steps(tmp_path)) == ("completed", steps)
+
+
 def test_a_failed_job_ends_the_chain(start_job, launch, tmp_path):
     (tmp_path / "bin" / "mpiexec").write_text("#!/bin/sh\nexit 2\n")
     assert start_job().finish(60).returncode == 2

@@ -1,4 +1,4 @@
-"""Every way to start a program, with the examples that package/test_readme.py does not run, and with those on NumPy.
+"""Every program of README, the tutorial and `hpctrain new`, and every way to start one, with jobs and with scripts.
 
 A cell works, or is refused with what to do. Each is one command. Those of `QUICK` are not marked slow.
 """
@@ -45,14 +45,22 @@ class Program:
 
 
 PROGRAMS = {
+    "readme_job": Program(f"digits.toml {SHORT}", "submit"),
+    "distributed_loop": Program("distributed_loop.py", "study"),
     "horovod_loop": Program("horovod_loop.py", "supervise", LEARNED),
     "mpi4py_loop": Program("mpi4py_loop.py --epochs 1", "supervise rehearse study", r"epoch 1  loss", WITHOUT_STEPS),
     "collectives": Program("collectives.py", "supervise submit", r"scores \[2\. 1\.\]"),
     "numpy_loop": Program("numpy_loop.py --epochs 1", "rehearse"),
     "numpy_stages": Program("numpy_stages.py --epochs 1", "study"),
     "own_layer": Program(f"digits_mlp.toml model.factory=own_layer:network model.engine=numpy {SHORT}", "rehearse"),
+    "new_loop": Program("mine.py --epochs 1", "supervise"),
+    "new_task": Program(f"rain.toml {SHORT}", "study"),
+    "new_job": Program(f"digits_cnn.toml {SHORT}", "mpirun"),
+    "houses": Program("houses.toml training.epochs=10", "supervise"),
     "gossip_loop": Program("gossip_loop.py", "mpirun", LEARNED),
     "sharded_loop": Program("sharded_loop.py", "supervise", LEARNED),
+    "pipeline_loop": Program("pipeline_loop.py", "rehearse"),
+    "tensor_loop": Program("tensor_loop.py", "supervise", LEARNED),
     "torch_distributed_loop": Program("torch_distributed_loop.py", "submit", LEARNED),
 }
 QUICK = {("collectives", "supervise"), ("mpi4py_loop", "study")}
@@ -64,12 +72,16 @@ CELLS = [
 
 
 @pytest.fixture
-def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def project(repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder with all the programs, as a reader gets them."""
     monkeypatch.chdir(tmp_path)
     examples = [f"example {name}" for name in new.KINDS["example"].names()]
-    for words in ("job digits_mlp", *examples):
+    for words in ("loop mine", "task rain", "job digits_cnn", "job digits_mlp", *examples):
         assert new.main(words.split()) == 0
+    for name, page in {"digits": "README.md", "houses": "docs/tutorial.md"}.items():
+        Path(f"{name}.toml").write_text(re.findall(r"(?s)```toml\n(.*?)```", (repository / page).read_text())[0])
+    rows = [f"{rooms},{area},{500 * rooms + 1000 * area}" for rooms in range(1, 8) for area in range(30, 121, 7)]
+    Path("houses.csv").write_text("\n".join(["rooms,area,price", *rows]))
     return tmp_path
 
 
@@ -81,7 +93,7 @@ def test_a_cell(launch, request, repository, project, name, way):
     env = {"PYTHONPATH": str(repository), **(request.getfixturevalue("cluster") if way == "submit" else {})}
     how = {"cwd": project, "env": env, "timeout": SECONDS}
     if way == "mpirun":
-        done = launch("python", *words, ranks=2, **how)
+        done = launch("python", *([] if is_script else ["-m", "hpctrain.train"]), *words, ranks=2, **how)
     else:
         done = launch("hpctrain", *WAYS[way].split(), *(["--"] if is_script else []), *words, **how)
 

@@ -212,6 +212,34 @@ def test_it_is_installed_offline_from_a_folder_of_wheels(wheel, hosts, launch, t
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("kind", ["task", "loop"])
+def test_a_starting_point_of_the_wheel_runs_as_it_says(wheel, launch, tmp_path, kind):
+    """With the torch of the tests."""
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(tmp_path / "site")
+    (tmp_path / "empty").mkdir()
+    how = {"cwd": tmp_path / "empty", "env": {"PYTHONPATH": str(tmp_path / "site")}, "timeout": SECONDS}
+    assert launch("python", "-c", "import hpctrain; print(hpctrain.__file__)", **how).stdout.startswith(str(tmp_path))
+    command = launch("python", "-m", "hpctrain.new", kind, **how).stdout.partition("run it with: ")[2]
+    assert "completed: 80 of 80 steps" in launch("sh", "-c", command, **how).stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("installed", ["wheel"], indirect=True)
+def test_a_table_is_learned_alike_under_mpirun_and_slurm(shell, houses, start_cluster, tmp_path):
+    job = "houses.toml training.epochs=20 run.curves=false"
+    shell(f"mpirun -n 2 python -m hpctrain.train {job} run.dir=here")
+    with start_cluster(0) as cluster:
+        options = "--nodes 1 --ranks-per-node 2 --time 0:20:00 --follow"
+        shell(f"hpctrain submit {job} run.dir=queued {options}", SLURM_CONF=f"{cluster}/slurm.conf")
+    here, queued = summary(tmp_path / "here"), summary(tmp_path / "queued")
+    assert (queued["status"], queued["world_size"]) == ("completed", 2)
+    assert queued["weights_sha256"] == here["weights_sha256"]
+    predict = "import hpctrain, numpy; print(hpctrain.load_model('queued').predict(numpy.array([[3, 70]])).item())"
+    assert float(shell(f'python -c "{predict}"')) == pytest.approx(85_000, rel=0.03)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("installed", ["git"], indirect=True)
 def test_on_python_3_15_all_but_hdf5_and_crypt4gh_installs_and_runs(shell, installed, tmp_path):
     import h5py

@@ -1,7 +1,7 @@
 """README and the manual do what they say: commands work as printed, and the loops learn the same.
 
 Blocks that a page marks `runnable` are run line by line, in their order, in a directory that holds nothing of the
-repository. To be quick, most jobs on digits use NumPy, and those of README and the tutorial are shorter.
+repository. To be quick, the job on digits is shorter and uses NumPy; a slow case runs the tutorial unchanged.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.rehearsal_server import rehearsal_server
 
 from hpctrain import key
 
@@ -35,13 +34,6 @@ OTHER_PAGES = [
 
 def shortened(command: str) -> str:
     return f"{command} training.max_steps=3 model.engine=numpy" if "hpctrain.train" in command else command
-
-
-def on_numpy(command: str) -> str:
-    """If it trains a built-in model on digits, and needs no torch for that."""
-    if "run.profile" in command or "hpctrain plan" in command:
-        return command
-    return re.sub(r"(hpctrain[ .]train|digits_\w+\.toml)(?= (run|training)\.)", r"\1 model.engine=numpy", command)
 
 
 def commands(page: str) -> list[tuple[str, str]]:
@@ -88,7 +80,7 @@ def run_commands(launch: Callable, page: str, folder: Path, change: Callable[[st
 @pytest.mark.parametrize("page", OTHER_PAGES)
 @pytest.mark.every_case
 def test_the_commands_of_a_page_work(launch: Callable, tmp_path: Path, page: Path) -> None:
-    assert run_commands(launch, page.read_text(), tmp_path, on_numpy)
+    assert run_commands(launch, page.read_text(), tmp_path)
 
 
 @pytest.mark.slow
@@ -107,8 +99,8 @@ def test_the_commands_work_as_printed(launch: Callable, repository: Path, tmp_pa
     assert_the_run_directory_is_documented(tmp_path / "runs" / "digits" / "latest", repository)
 
 
-def test_the_settings_in_the_table_of_features_train(train_all: Callable, tmp_path: Path) -> None:
-    """The job file alone, and with each row's settings. CuPy needs a GPU or its stand-in: tests/gpu."""
+def train_the_table_of_features(train_all: Callable, tmp_path: Path, *more: str) -> dict[str, dict]:
+    """The summary of the job file alone, and with each row's settings. CuPy needs a GPU or its stand-in: tests/gpu."""
     job = save_job(README, tmp_path / "digits.toml")
     assert key.main(["new", str(tmp_path / "my.key")]) == 0
     cells = re.findall(r"^\| [^|]+ \|[^|]* `(\w+\.\w+=[^`]+)` \|", README.read_text(), re.MULTILINE)
@@ -119,10 +111,24 @@ def test_the_settings_in_the_table_of_features_train(train_all: Callable, tmp_pa
         settings = re.sub(r"=(my\.key|backups)", rf"={tmp_path}/\1", cell).split()
         if "privacy" in cell:
             settings.append("privacy.test_key=readme")  # the same noise in every test
-        runs.append([str(job), *settings, "training.max_steps=2", "run.curves=false", f"run.dir={folder}"])
+        runs.append([str(job), *settings, *more, "run.curves=false", f"run.dir={folder}"])
     train_all(runs, ranks=2, timeout=3 * SECONDS)
-    summaries = [json.loads((folder / "summary.json").read_text()) for folder in folders.values()]
-    assert {summary["status"] for summary in summaries} == {"completed"}
+    return {cell: json.loads((folder / "summary.json").read_text()) for cell, folder in folders.items()}
+
+
+def test_the_settings_in_the_table_of_features_train(train_all: Callable, tmp_path: Path) -> None:
+    summaries = train_the_table_of_features(train_all, tmp_path, "training.max_steps=2")
+    assert {summary["status"] for summary in summaries.values()} == {"completed"}
+
+
+@pytest.mark.slow
+def test_every_row_of_the_table_of_features_learns(train_all: Callable, tmp_path: Path) -> None:
+    summaries = train_the_table_of_features(train_all, tmp_path)
+    accuracies = {cell: summary["final"]["test_accuracy"] for cell, summary in summaries.items()}
+    print(accuracies)
+    assert accuracies[""] == pytest.approx(0.98, abs=0.01)  # as README says
+    for cell, accuracy in accuracies.items():
+        assert accuracy > (0.75 if "privacy" in cell else 0.95), cell  # noise costs much on 1,438 records
 
 
 @pytest.mark.slow
@@ -155,7 +161,7 @@ def test_a_model_is_tuned_with_lora_and_exported(launch: Callable, tmp_path: Pat
 
 
 def with_less_of_digits(command: str) -> str:
-    if "rehearse" in command:  # a slow test runs it
+    if "rehearse" in command:  # its launches are left to the slow case
         return f"{command} --help"
     if "train digits_cnn" in command:
         return f"{command} model.engine=numpy training.epochs={2 if 'resume' in command else 1}"
@@ -163,11 +169,12 @@ def with_less_of_digits(command: str) -> str:
     return command.replace("--steps 100 --repeats 2", "--steps 25 --repeats 1")
 
 
-def test_the_tutorial_works_on_a_laptop(launch: Callable, tmp_path: Path) -> None:
+@pytest.mark.parametrize("change", [with_less_of_digits, pytest.param(str, marks=pytest.mark.slow)])
+def test_the_tutorial_works_on_a_laptop(launch: Callable, tmp_path: Path, change: Callable[[str], str]) -> None:
     page = TUTORIAL.read_text()
     (job,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     (tmp_path / "houses.toml").write_text(job)
-    printed = run_commands(launch, page, tmp_path, with_less_of_digits)
+    printed = run_commands(launch, page, tmp_path, change)
 
     def outputs(words: str) -> list[str]:
         return [output for (command, _), output in zip(commands(page), printed, strict=True) if words in command]
@@ -177,15 +184,6 @@ def test_the_tutorial_works_on_a_laptop(launch: Callable, tmp_path: Path) -> Non
     replicas, stages = (re.findall(r"test loss +([\d.]+)", output)[-1] for output in outputs("train rain.toml"))
     assert float(stages) == pytest.approx(float(replicas), abs=2e-4)  # they are printed with four decimals
     assert (tmp_path / "scaling" / "report.html").exists()
-
-
-@pytest.mark.slow
-def test_the_rehearsal_of_the_tutorial_agrees(launch: Callable, tmp_path: Path, tmp_path_factory: Any) -> None:
-    (words,) = (command.split() for command, _ in commands(TUTORIAL.read_text()) if "hpctrain rehearse" in command)
-    assert launch("hpctrain", "new", "task", "rain", cwd=tmp_path).returncode == 0
-    with rehearsal_server(tmp_path_factory.mktemp("rehearsals")) as rehearse:
-        code, _ = rehearse(tmp_path, *words[2:])
-    assert code == 0
 
 
 def assert_the_tutorial_shows(printed: str) -> None:
