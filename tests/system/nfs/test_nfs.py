@@ -204,7 +204,7 @@ def test_both_nodes_fill_and_repair_a_token_cache(on_nfs, tmp_path):
 def test_a_lost_run_comes_back_from_the_backup_of_another_node(on_nfs, train_here, tmp_path):
     expected = train_here("job.toml", ranks=2)
     output = on_nfs("""
-        mkdir store && look store/backup
+        mkdir -p store/other && look store/backup
         train='hpctrain train job.toml run.dir=run run.resume=auto checkpoint.backup=store/backup'
         mpirun -n 2 $train training.max_steps=3
         rm -r run
